@@ -8,7 +8,10 @@ from casty.runtime.registry import check_name
 
 
 def test_a_plain_address_passes_every_check_that_it_skips() -> None:
-    """The candidates have each character in each position, and lengths on both sides of the limits."""
+    """An address that the fast path `is_plain_address` accepts also passes the full validation.
+
+    The inputs try each character in each position, and lengths on both sides of the limits.
+    """
     characters = [*map(chr, range(256)), "\u0663", "\ud800"]
     forms = ("{}", "{}a", "a{}", "{}/7", "a/{}", "a/7{}")
     candidates = [form.format(character) for form in forms for character in characters]

@@ -18,7 +18,7 @@ windows_only = pytest.mark.platforms("win32", reason="other systems let no open 
 
 
 def test_open_file_stays_readable_after_it_is_renamed_and_removed(tmp_path: Path) -> None:
-    """The data has the bytes that text mode translates or stops at."""
+    """An open file can still be read after a rename and an unlink, with its newline and Ctrl-Z bytes intact."""
     data = b"a\nb\r\nc\x1ad"
     writer = native.open_file(tmp_path / "old", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     reader = native.open_file(tmp_path / "old", os.O_RDONLY)
@@ -36,7 +36,7 @@ def test_open_file_stays_readable_after_it_is_renamed_and_removed(tmp_path: Path
 
 
 def test_locked_file_refuses_a_second_lock_but_stays_readable(tmp_path: Path) -> None:
-    """[STORE-16] Whoever is refused reads the holder's process id from the file."""
+    """[STORE-16] A second lock on a file fails, but the holder's process id can still be read from the file."""
     disk = Disk()
     fd = disk.lock_file(tmp_path / "lock")
     try:
@@ -89,7 +89,9 @@ def test_directory_can_be_created_in_a_parent_that_cannot_be_opened_for_writing(
 
 @pytest.mark.platforms("win32", reason="other systems use `dir_fd`; see tests/archive/test_directory_races.py")
 def test_open_archive_folder_cannot_be_replaced_or_left(tmp_path: Path) -> None:
-    """[ACTOR-129]"""
+    """[ACTOR-129] While an archive folder is open, it cannot be renamed, and a path with `..` cannot escape
+    from it.
+    """
     (tmp_path / "chain").mkdir()
     (tmp_path / "file").touch()
     with DirectoryHandle.open(tmp_path) as root, root.open_subdirectory("chain") as chain:

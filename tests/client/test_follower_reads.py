@@ -87,7 +87,9 @@ def test_invalid_value_is_refused(reads: Any, error: type[Exception]) -> None:
 async def test_follower_answers_after_the_clients_earlier_sends(
     cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-133], CLIENT-8"""
+    """[ACTOR-133], CLIENT-8: A query that a follower answers sees every message that the same client sent
+    before it.
+    """
     client = await connect(cluster)
     assert client.follower_id in await followers(cluster)
     received = calls_of(monkeypatch, Reads, "receive")
@@ -105,7 +107,11 @@ async def test_follower_answers_after_the_clients_earlier_sends(
 async def test_bad_follower_delays_one_query_briefly(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:
-    """[ACTOR-133], CLIENT-8: No answer is stale, although another client wrote the value."""
+    """[ACTOR-133], CLIENT-8: When its follower fails, a client switches to another after at most one slow
+    query.
+
+    No answer is stale, although another client wrote the value.
+    """
     client = await connect(cluster)
     writer = cluster.connect()
     bad = client.follower_id
@@ -127,7 +133,9 @@ async def test_bad_follower_delays_one_query_briefly(
 async def test_observer_leaves_a_bad_follower(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:
-    """[ACTOR-133], CLIENT-8: The client sends no query that could reveal the fault."""
+    """[ACTOR-133], CLIENT-8: An observer keeps receiving values after its follower fails, even if the client
+    sends no queries.
+    """
     client = await connect(cluster)
     async with observing(client) as seen:
         await inject(cluster, fault, str(client.follower_id))
@@ -139,7 +147,10 @@ async def test_observer_leaves_a_bad_follower(
 async def test_observer_does_not_go_back_when_it_moves_to_a_lagging_follower(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-133], CLIENT-8: With no good follower left, the leader takes over until one recovers."""
+    """[ACTOR-133], CLIENT-8: An observer never sees an older value after it switches to a follower that lags.
+
+    The leader serves the observer until that follower has caught up.
+    """
     client = await connect(cluster)
     first = str(client.follower_id)
     (lagging,) = set(await followers(cluster)) - {first}
@@ -166,7 +177,9 @@ async def test_observer_does_not_go_back_when_it_moves_to_a_lagging_follower(
 async def test_leader_answers_if_no_follower_offers(
     cluster: Cluster, system: DistributedActorSystem, reason: str
 ) -> None:
-    """[ACTOR-133], CLIENT-8: A member of 0.5 never makes the offer."""
+    """[ACTOR-133], CLIENT-8: The leader answers a client's queries if no follower offers to serve reads, as is
+    the case in Casty 0.5.
+    """
     await system.ref("counter", Counter).ask(Add())
     for name in await followers(cluster):
         if reason == "unready":
@@ -181,7 +194,7 @@ async def test_leader_answers_if_no_follower_offers(
 
 
 async def test_learner_serves_reads_until_it_is_removed(cluster: Cluster) -> None:
-    """[ACTOR-133]"""
+    """[ACTOR-133] A client reads from a learner, and falls back to the leader once the learner is removed."""
     system = await cluster.start(1, setup)
     client = await connect(cluster)
     counter = client.ref("counter", Counter)

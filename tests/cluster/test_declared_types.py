@@ -55,7 +55,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Forged:
-    """The attacker's stand-in, which is sent under the name of `Settings` without constructing one."""
+    """A class that the tests send under the wire name of `Settings`, so that only a receiver constructs one."""
 
 
 class Command(ABC):  # noqa: B024 (it only groups the messages)
@@ -380,7 +380,9 @@ async def test_refused_progress_report_of_one_job_does_not_block_other_jobs(clus
 
 
 async def test_trusted_modules_count_as_registration(cluster: Cluster) -> None:
-    """[ACTOR-108]"""
+    """[ACTOR-108] A non-member may send any class from a module in `trusted_modules`, as if the class were
+    registered.
+    """
     peers = await Peers.start(cluster, trusted_modules=[__name__])
     assert await peers.non_member.ref("echo", node="n1").ask(Forged()) == "Settings"
 
@@ -410,7 +412,10 @@ class Receipt:
 @pytest.mark.extended
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cluster: Cluster) -> None:
-    """[ACTOR-108] JOB-5: The leader hands leadership to the upgraded member, and the job runs only once."""
+    """[ACTOR-108] JOB-5: A worker keeps a job's result until some member declares the result's class.
+
+    The leader then hands leadership to that member, and the job runs only once.
+    """
     upgraded: set[str] = set()
     attempts: list[int] = []
 

@@ -53,7 +53,10 @@ class Find(casty.Query[list[Any]]):
 
 @dataclass(frozen=True)
 class Publish(casty.Job[None]):
-    """A job that a product enqueues under `key` when it receives one."""
+    """A job that a product enqueues when it receives it as a message.
+
+    Only one job runs at a time for each `key`.
+    """
 
     label: str
     key: str
@@ -100,7 +103,7 @@ class Product(casty.ReplicatedActor[Message]):
 
 
 class SharedBarcodeProduct(Product):
-    """A version without the unique index of which the fixtures hold a duplicate."""
+    """A version of `Product` without the unique index `by_barcode`, so products can share a barcode."""
 
     by_barcode: Any = None
 

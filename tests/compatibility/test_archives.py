@@ -27,7 +27,7 @@ from tests.compatibility.write_since_0_6 import OTHER_CLUSTER
 
 
 class State(NamedTuple):
-    """What a lineage of the archive holds at one time."""
+    """The data that a restore of one lineage (branch of the archive's history) should yield at a given time."""
 
     lineage: str
     second: int | None
@@ -45,7 +45,9 @@ class State(NamedTuple):
         return None if self.second is None else datetime.fromtimestamp(self.second, UTC)
 
     def history_in(self, archive: Path) -> str:
-        """Return the name of the lineage's history, which is the middle of the names of its chains."""
+        """Return this state's history name, `CLUSTER-LINEAGE`, taken from the name of a backup chain in
+        `archive`.
+        """
         _, cluster, lineage, _ = min(archive.glob(f"*-{self.lineage}*")).name.split("-")
         return f"{cluster}-{lineage}"
 
@@ -174,7 +176,9 @@ def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_
 
 @since_0_6
 def test_the_records_of_the_owners_are_read_as_they_were_written(owners: Path) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] An earlier release's records of which cluster owned the archive, and when, still have the
+    same meaning.
+    """
     records = OwnerRecords(Folder(owners))
     listing = records.list_archive()
     first, replacement, current = listing.timelines

@@ -55,7 +55,7 @@ class Server:
             self.durable = len(self.log)
 
     def delay_sync(self) -> None:
-        """Move the syncs of this request behind its other effects."""
+        """Reorder the current request's effects so that disk syncs come last."""
         self.effects.sort(key=lambda effect: "sync" in effect)
 
     def send(self, to: int, kind: str, **fields: object) -> None:
@@ -109,7 +109,9 @@ class Server:
                 self.effects.append({"read": read_id})
 
     def change(self, voters: list[int]) -> None:
-        """Refuse the change, unless a bug makes the leader adopt it without asking anyone."""
+        """Ignore a membership change, or adopt `voters` without replication if the bug "changes-at-once" is
+        enabled.
+        """
         if "changes-at-once" in VARIATIONS:
             self.voters = set(voters)
 
@@ -245,7 +247,7 @@ class Server:
 
 
 def misbehave(reply: Json) -> None:
-    """Make the adapter's mistake, if the variations include one."""
+    """Exit, hang or corrupt the reply to a proposal, if a command-line argument asks for that adapter fault."""
     print("about to answer a proposal", file=sys.stderr, flush=True)
     if "exits" in VARIATIONS:
         sys.exit(7)

@@ -46,7 +46,7 @@ CASES_THAT_ETCD_FAILS = [
 
 
 def verdicts(outcome: Outcome) -> dict[str, str]:
-    """Return the verdict of each safety property that the outcome says something about."""
+    """Return the verdict on each safety property that a case's outcome tested, by property name."""
     found = assess(load(), [outcome])
     return {each.subject.name: each.verdict for each in found if each.verdict != NOT_TESTED}
 
@@ -57,7 +57,7 @@ def deviating_rules(outcome: Outcome) -> list[str]:
 
 
 def judge(script: Script, folder: Path) -> Outcome:
-    """Return the outcome of a case that only adds the script's records to its trace."""
+    """Run a conformance case whose trace is `script`, assert that it fails, and return its outcome."""
 
     async def run(env: CaseEnv) -> None:
         for record in script.records:

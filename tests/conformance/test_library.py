@@ -47,7 +47,7 @@ pytestmark = pytest.mark.processes
 
 
 def toy(*variations: str) -> list[str]:
-    """Return the command of the toy adapter with these variations."""
+    """Return the command that runs `library_adapter.py` with the named bugs or unusual behaviors."""
     return [sys.executable, "-IS", str(Path(__file__).with_name("library_adapter.py")), *variations]
 
 
@@ -88,7 +88,9 @@ def test_bug_is_reported_under_the_property_that_it_breaks(bug: str, broken: Pro
 
 @pytest.mark.extended
 def test_library_that_applies_one_entry_per_tick_is_not_stuck(tmp_path: Path) -> None:
-    """[LIBRARY-7] It also recovers from a backlog of more entries than there are rounds with such ticks."""
+    """[LIBRARY-7] A library that applies only one entry per tick passes the progress check, even with a backlog
+    of 30.
+    """
     election = (Step(Action.TIMEOUT, 1), Step(Action.DELIVER, 2, 1), Step(Action.DELIVER, 1, 2))
     backlog = (Step(Action.PROPOSE, 1),) * 30
     with closing(Search(toy("applies-one-entry-per-tick"), tmp_path)) as trial_runner:
@@ -216,7 +218,9 @@ def test_run_that_is_interrupted_while_shrinking_reports_the_failure(workers: st
 
 
 def test_removing_a_delivery_can_leave_the_other_deliveries_their_messages() -> None:
-    """Of three messages in flight, the plan delivers the second, the first and the third."""
+    """When shrinking removes a delivery step from a plan, one candidate renumbers the later deliveries so that
+    each still delivers the same message as before.
+    """
     second, first, third = (Step(Action.DELIVER, 1, 2, position) for position in (1, 0, 0))
     plain, skipping = Plan(3, 0, (second, first, third)).without(0, 1)
     assert [step.message for step in plain.steps] == [0, 0]

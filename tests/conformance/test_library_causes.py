@@ -18,7 +18,7 @@ def log(*terms: int) -> tuple[Entry, ...]:
 
 
 class Scenario:
-    """Shows a checker one status after another, as a cluster does. n1 has been elected in term 2."""
+    """Three fake nodes whose statuses a test feeds to a `Checker`. At the start, n1 leads in term 2."""
 
     def __init__(self) -> None:
         self.nodes = [Node(number) for number in (1, 2, 3)]
@@ -27,7 +27,10 @@ class Scenario:
         self.report(1, Status(term=2, vote=1, leads=True, log=log(2, 2, 2)))
 
     def report(self, number: int, status: Status, *, answers: int = 0, is_synced: bool = True) -> None:
-        """Let a node write and report `status`, optionally in a response to the node `answers`."""
+        """Set the status of node `number`, and run the checks.
+
+        `answers` is the node that it responds to, or 0.
+        """
         node = self.nodes[number - 1]
         before = node.status
         node.status = status
@@ -94,7 +97,10 @@ def test_pre_votes_do_not_elect_a_leader() -> None:
 
 @pytest.mark.parametrize("vote", [0, 1])
 def test_node_may_leave_the_term_of_its_pre_vote_but_not_one_in_which_it_answered(vote: int) -> None:
-    """[LIBRARY-6] n2 has voted in term 2, and n3 has only answered the leader."""
+    """[LIBRARY-6] A node may return from a term that it entered only for a pre-vote.
+
+    Going back from a term in which it has voted or answered the leader is a violation.
+    """
     number = 2 if vote else 3
     scenario = Scenario()
     if not vote:
@@ -141,7 +147,9 @@ def test_voter_may_disregard_entries_that_it_is_still_writing() -> None:
 
 
 def test_log_that_ends_in_a_snapshot_is_not_taken_for_an_empty_one() -> None:
-    """[LIBRARY-4] n1 would not vote for n3, and is as up-to-date as n2."""
+    """[LIBRARY-4] The checker reports no violation for a candidate whose whole log has been compacted into a
+    snapshot.
+    """
     scenario = Scenario()
     scenario.report(3, Status(term=2, log=log(1)))
     scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)

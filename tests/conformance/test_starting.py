@@ -42,7 +42,10 @@ def script(path: Path, text: str) -> str:
 
 @pytest.fixture
 def run(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Return a function that gives the exit status and standard error of a run that ends before any case."""
+    """Return a function that runs the suite on a server command, and returns the exit status and stderr.
+
+    The function asserts that the suite leaves no process or output directory behind.
+    """
 
     def run(command: Sequence[str], *options: str) -> tuple[object, str]:
         status: object

@@ -43,12 +43,12 @@ async def ask_relay(client: Client, request: object) -> Any:
 
 
 def lead_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove `$relay` from every node."""
+    """Make every node ignore `$relay` requests, like Casty 0.5, which cannot relay clients' calls."""
     monkeypatch.setattr(Relay, "handle", lambda *arguments: False)
 
 
 def host_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every host treat the operations for clients as unknown."""
+    """Make every host reject calls relayed from clients as unknown operations, as Casty 0.5 does."""
     for operation in calls.CLIENT_OPERATIONS:
         monkeypatch.delitem(calls._OPERATIONS, operation)
 

@@ -45,7 +45,7 @@ class SelfRef(Request[ActorRef[Any]]):
 
 @dataclass(frozen=True)
 class Relay(Request[tuple[str, int]]):
-    """Asks another room where it is."""
+    """Makes a room ask the room `other` for its node id and fencing token, and reply with the answer."""
 
     other: ActorRef[Any]
 

@@ -59,7 +59,9 @@ class Muted(ApplicationError):
 
 
 class Parrot(Actor[Say | Tick]):
-    """Replies with what it is told, except for a few words that make it misbehave."""
+    """A distributed actor that echoes each message, except for a few words that trigger failures or special
+    replies.
+    """
 
     def __init__(self, key: str, lease: Lease) -> None:
         if key == "broken":
@@ -87,7 +89,7 @@ def host_parrots(system: DistributedActorSystem) -> None:
 
 @pytest.fixture(params=["leader", "other node"])
 async def parrots(cluster: Cluster, request: pytest.FixtureRequest) -> None:
-    """Host parrots on the only member, or on another node so that the member knows nothing of their classes."""
+    """Start a one-member cluster in which either the leader or a separate node hosts the `Parrot` actors."""
     if request.param == "leader":
         await cluster.start(1, host_parrots, context=[request_id])
     else:
@@ -97,7 +99,9 @@ async def parrots(cluster: Cluster, request: pytest.FixtureRequest) -> None:
 
 @pytest.mark.usefixtures("parrots", "failing_actors")
 async def test_each_error_names_the_message_and_states_its_effect(cluster: Cluster) -> None:
-    """[ACTOR-132] SHARD-7, SHARD-8, MSG-15, CLIENT-6, CLIENT-7"""
+    """[ACTOR-132] SHARD-7, SHARD-8, MSG-15, CLIENT-6, CLIENT-7: When a client's call to a distributed actor
+    fails, the error names the message type and the address, and says whether the call took effect.
+    """
     failures: list[tuple[str, Any, type[CastyError], str]] = [
         ("parrot/a", Say("fail"), ActorFailedError, "maybe"),
         ("parrot/a", Say("unsendable"), ResultLostError, "yes"),
@@ -169,7 +173,10 @@ async def test_closing_waits_for_calls_and_failed_sends_become_dead_letters(clus
 
 @pytest.mark.extended
 async def test_a_stopping_leader_finishes_long_calls_and_returns_those_that_wait(cluster: Cluster) -> None:
-    """[ACTOR-132] SHARD-7"""
+    """[ACTOR-132] SHARD-7: A leader that shuts down lets running relayed calls finish.
+
+    Calls that still wait for a host go back to the client, and succeed through the next leader.
+    """
     journal = Journal()
     await cluster.start(3)
     await cluster.add_node(journal.host)
@@ -193,7 +200,9 @@ async def test_a_stopping_leader_finishes_long_calls_and_returns_those_that_wait
 @pytest.mark.extended
 @seeds(3)
 async def test_effects_are_true_and_calls_stay_in_order_through_failovers(cluster: Cluster, seed: int) -> None:
-    """[ACTOR-132] SHARD-7"""
+    """[ACTOR-132] SHARD-7: While leaders and hosts fail, a client's calls run in order, and each error's
+    `effect` is accurate.
+    """
     rng = random.Random(seed)
     journal = Journal()
     effects: dict[int, str] = {}

@@ -42,7 +42,7 @@ async def test_actors_spread_over_the_hosts_and_each_key_has_one(cluster: Cluste
 
 
 async def test_a_node_that_has_already_called_a_type_can_begin_to_host_it(cluster: Cluster) -> None:
-    """The node's copy of the shard table is current, so no change of the table prompts it to start."""
+    """A node that calls a distributed type and only later declares itself a host still receives shards."""
     journal = Journal()
     system, first_host = await start_with_one_host(cluster, journal)
     assert await host_of(room(system, 0)) == first_host
@@ -119,7 +119,9 @@ async def test_a_moving_actor_finishes_a_backlog_longer_than_the_stop_timeout(
 
 
 async def test_a_busy_actor_on_a_leaving_host_does_not_block_the_rest_of_its_shard(cluster: Cluster) -> None:
-    """[ACTOR-112] This includes an actor that has yet to start."""
+    """[ACTOR-112] While a stopping host waits for one busy actor, other actors of the same shard still start
+    and answer.
+    """
     journal = Journal(start_seconds=0.1)
     system = await cluster.start(1)
     old = await cluster.add_node(journal.host, shutdown_timeout=20)
@@ -161,7 +163,9 @@ async def test_steady_short_calls_do_not_prolong_a_shutdown(cluster: Cluster) ->
 async def test_one_error_counts_the_work_that_a_shutdown_cuts_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-112]"""
+    """[ACTOR-112] A host whose shutdown times out logs one error that counts the lost saves, handlers and
+    sends.
+    """
     monkeypatch.setattr(Room, "stop_timeout", None)
     journal = Journal(stop_seconds=3600)
     system = await cluster.start(1)
@@ -241,7 +245,9 @@ async def test_after_a_crash_calls_wait_for_the_lease_to_expire(cluster: Cluster
 
 
 async def test_a_member_that_restarts_with_its_data_need_not_wait(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-114]"""
+    """[ACTOR-110] [ACTOR-114] A member that restarts with its data after a crash hosts actors again before its
+    old lease expires.
+    """
     journal = Journal()
 
     def host(system: DistributedActorSystem) -> None:
@@ -273,7 +279,11 @@ async def test_a_host_without_a_quorum_stops_its_actors_before_they_start_elsewh
 
 
 async def test_a_paused_host_refuses_the_calls_that_it_finds_when_it_resumes(cluster: Cluster) -> None:
-    """[ACTOR-109] [ACTOR-111] Its lease has ended, so the new instance handles them, in order."""
+    """[ACTOR-109] [ACTOR-111] A host that was paused until its lease expired refuses the calls that queued up
+    meanwhile.
+
+    The actor's new instance on another host handles them, in order.
+    """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
     ref = room(system, "a")

@@ -32,7 +32,7 @@ class MovedSettings:
 
 
 class Mirror(Actor[Any]):
-    """Replies with the message. For a wire name, it replies with an instance of that class."""
+    """An actor that echoes messages, but answers the wire name of a class with an instance of that class."""
 
     def __init__(self, key: str = "", lease: Lease | None = None, *, classes: Version) -> None:
         self._classes = classes
@@ -82,7 +82,11 @@ async def test_messages_and_replies_follow_moved_classes(cluster: Cluster, addre
 
 
 async def test_relayed_calls_follow_moved_classes_but_not_collisions(cluster: Cluster) -> None:
-    """[ACTOR-132], [VALUE-11] The leader, which relays the calls, has none of the classes."""
+    """[ACTOR-132], [VALUE-11] A client's calls work with a class that the host has moved to another module, but
+    fail if the host has two classes of that name.
+
+    The leader, which relays the calls, has none of the classes.
+    """
     await start(cluster)
     await add(cluster, version("b:Parcel", "a:Post", "b:Post"), hosts=True)
     await asyncio.sleep(5)
@@ -116,7 +120,11 @@ async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Clus
 
 
 async def test_a_client_follows_moves_but_not_a_hosts_collision(cluster: Cluster) -> None:
-    """[ACTOR-94], [VALUE-3], [VALUE-11] The leader has none of the classes."""
+    """[ACTOR-94], [VALUE-3], [VALUE-11] A client decodes a reply whose class has moved to another module,
+    unless the host has two classes of that name.
+
+    The leader has none of the classes.
+    """
     await start(cluster)
     new_order = make_dataclass("Order", ["count"])
     old_order = make_dataclass("Order", [("qty", int, field(default=-1))])
@@ -164,7 +172,9 @@ async def test_limits_for_clients_apply_after_migrate(cluster: Cluster) -> None:
 
 @both_kinds
 async def test_a_senders_collision_arrives_before_its_message(cluster: Cluster, address: str) -> None:
-    """[VALUE-11] The sender loads the second class just before it sends an instance."""
+    """[VALUE-11] If a sender loads a second class of the same name just before sending an instance of it, the
+    receiver refuses the message instead of mistaking it for a moved class.
+    """
     await start(cluster)
     await add(cluster, version("a:Parcel"), hosts=True)
     sender = await add(cluster, version("a:Parcel"))
@@ -180,7 +190,11 @@ async def test_a_senders_collision_arrives_before_its_message(cluster: Cluster, 
 
 
 async def test_a_hosts_collision_outlives_every_process(cluster: Cluster) -> None:
-    """[VALUE-11] Afterwards, neither the sender nor the receiver has both classes."""
+    """[VALUE-11] The cluster remembers that a host had two classes of the same name, even after every node has
+    restarted.
+
+    Neither class is then mistaken for a moved version of the other.
+    """
     await start(cluster)
     host = await add(cluster, version("a:Parcel", "b:Parcel"), hosts=True)
     await asyncio.sleep(5)

@@ -124,7 +124,11 @@ async def test_every_actor_saves_when_a_whole_deployment_stops(
 
 
 async def test_a_member_waits_only_if_the_quorum_needs_it(cluster: Cluster) -> None:
-    """[ACTOR-112] Even then, it waits only briefly for a host that is not stopping."""
+    """[ACTOR-112] A stopping member waits for the hosts of distributed actors only if its exit would break the
+    quorum.
+
+    Even then, it waits only briefly for a host that is not stopping.
+    """
     game = Game()
     system = await cluster.start(3, game.store)
     await cluster.add_node(game.host)
@@ -173,7 +177,11 @@ async def test_the_last_host_lets_an_ordinary_actor_finish_its_mailbox(cluster: 
 
 
 async def test_handlers_that_never_finish_cannot_use_the_time_for_the_saves(cluster: Cluster) -> None:
-    """[ACTOR-26] [ACTOR-112] Each save takes longer than the host's lease would last without renewals."""
+    """[ACTOR-26] [ACTOR-112] Handlers that hang during a shutdown are cancelled early enough for every
+    `on_stop` to save its state.
+
+    Each save takes longer than the host's lease would last without renewals.
+    """
     game = Game(save_seconds=4.0)
     system = await cluster.start(1, game.store)
     host = await cluster.add_node(game.host, shutdown_timeout=2)
@@ -212,7 +220,11 @@ async def test_the_deadline_holds_when_nothing_finishes(
 
 
 async def test_no_call_meets_the_closing_connection_even_if_the_table_is_late(cluster: Cluster) -> None:
-    """[ACTOR-112] SHARD-4: The caller reaches no leader, so only the host itself tells it of the exit."""
+    """[ACTOR-112] SHARD-4: Calls to a stopping host either succeed or raise NotSentError, and never have an
+    unknown outcome.
+
+    This holds even if the caller cannot get the new shard table from the leader.
+    """
     journal = Journal()
     await cluster.start(1)
     host = await cluster.add_node(journal.host)

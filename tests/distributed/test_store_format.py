@@ -50,7 +50,9 @@ async def test_nothing_is_written_before_the_format_is_active(
 async def test_a_host_asks_for_no_lease_before_the_format_is_active(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SHARD-6: The host does not rely on the leader's refusal, so this leader would grant any lease."""
+    """SHARD-6: A host requests no lease while the store has format 4, even from a leader patched to grant any
+    lease.
+    """
     monkeypatch.setattr(LeaseActor, "_check_host", lambda *arguments: None)
     system = await cluster.start(1, keep_format_4)
     await cluster.add_node(Journal().host)
@@ -60,7 +62,9 @@ async def test_a_host_asks_for_no_lease_before_the_format_is_active(
 
 
 async def test_a_new_cluster_needs_no_operator_even_if_only_non_members_host() -> None:
-    """[ACTOR-106] The call comes before the host, and before the cluster has written anything."""
+    """[ACTOR-106] A new cluster activates the store format for distributed actors by itself, so a call made
+    before the first write succeeds once a non-member begins to host the type.
+    """
     async with node(size=1) as member, client(member) as caller, client(member, node_id="host") as host:
         call = asyncio.create_task(host_of(room(caller, "a")))
         await asyncio.sleep(1)

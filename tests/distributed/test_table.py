@@ -81,7 +81,7 @@ async def test_invalid_messages_change_nothing(cluster: Cluster) -> None:
 
 @pytest.mark.extended
 async def test_a_type_has_at_most_256_hosts(cluster: Cluster) -> None:
-    """SHARD-2: The refused take leaves no lease."""
+    """SHARD-2: The 257th host of an actor type is refused, and no lease is stored for it."""
     system = await cluster.start(1)
 
     async def join(name: str) -> None:

@@ -47,7 +47,9 @@ async def archive_metrics(system: DistributedActorSystem) -> dict[str, float]:
 async def test_an_outage_is_visible_until_it_ends_and_does_not_stop_a_deploy(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-125]"""
+    """[ACTOR-125] Status and metrics report a failing archive bucket until it recovers, and a rolling deploy
+    may continue.
+    """
     system = await cluster.start(3, setup_notes, archive=URL)
     await asyncio.sleep(12)
     leader = await cluster.leader()

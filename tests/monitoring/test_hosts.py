@@ -140,7 +140,7 @@ async def test_a_host_is_shown_as_leaving_while_its_actors_stop(cluster: Cluster
 
 
 def test_a_leader_of_version_0_4_reports_no_distributed_types() -> None:
-    """Such a leader has no shard tables."""
+    """The status report lists no distributed types if the leader runs Casty 0.4, which has no shard tables."""
     nodes = test_report.cluster("n1", "n2", "n3")
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
     report = Report(nodes)

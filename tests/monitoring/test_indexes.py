@@ -52,7 +52,9 @@ class Indexed(User):
 
 
 class Changed(User):
-    """A version whose index has the same name as that of `Indexed`, but other entries for some actors."""
+    """A version of `User` whose index `by_email` lowercases the addresses, but keeps the name it has in
+    `Indexed`.
+    """
 
     @casty.unique_index
     def by_email(self) -> list[tuple[str]]:
@@ -82,7 +84,7 @@ class TwoIndexes(Indexed):
 
 
 def users(kind: type[User]) -> Setup:
-    """Return the setup function of the application version that has this class."""
+    """Return a setup function that registers `kind` as the replicated actor type "user"."""
     return lambda system: system.replicate("user", kind)
 
 
@@ -116,7 +118,11 @@ async def index_metrics(system: DistributedActorSystem) -> dict[str, float]:
 
 @pytest.mark.extended
 async def test_a_stuck_build_fails_the_deploy_and_the_status_until_it_is_repaired(cluster: Cluster) -> None:
-    """[ACTOR-122] While the leader lacks the index, there is no build for the deploy to wait for."""
+    """[ACTOR-122] An index build that is stuck on a duplicate fails `casty status` and the deploy until it is
+    repaired.
+
+    The build begins only once the leader declares the index, so the followers' restarts succeed.
+    """
     deploy = await start(cluster, User, "a", EMAIL, EMAIL, "b")
     first, second, leader = await followers_first(cluster)
     assert await restart(deploy, Indexed, first)

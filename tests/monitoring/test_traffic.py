@@ -113,7 +113,9 @@ def reading(boot: str, time: float, messages: int) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_graphs_have_no_spike_and_forget_old_points() -> None:
-    """n1 leads at first. It restarts, and n2 takes over with counters from an earlier term."""
+    """The web page's traffic graphs show no false spike after a restart or a change of leader, and drop old
+    points.
+    """
     responses = asyncio.Queue[dict[str, Any]]()
 
     async def respond(route: Route) -> None:

@@ -126,7 +126,7 @@ async def crafting(system: DistributedActorSystem, tls: TLS) -> AsyncIterator[Cr
 
 
 class Crafter:
-    """A light client that writes its own frames."""
+    """A test client that builds protocol frames by hand, to send requests that a real client never would."""
 
     def __init__(self, system: DistributedActorSystem, peer: Peer) -> None:
         self.peer = peer
@@ -226,7 +226,11 @@ QUEUE_OPERATIONS: list[list[object]] = [
 
 @pytest.mark.extended
 async def test_every_frame_type_and_built_in_operation_has_a_decision(ca: Authority) -> None:
-    """HELLO-18, [ACTOR-134] Each is sent with a limited certificate, in frames that no Casty client writes."""
+    """HELLO-18, [ACTOR-134] Every frame type and built-in operation is listed as allowed or denied for a
+    limited certificate.
+
+    The test sends each in a hand-built frame, and checks that the server agrees with the list.
+    """
     denied_operations = {(actor, op) for actor, ops in DENIED_OPERATIONS.items() for op in ops.split()}
     operations = {(actor, op) for actor, ops in OPERATIONS.items() for op in ops}
     assert {*HANDLED_FRAMES.split(), *SKIPPED_FRAMES.split()} == set(p.TYPE_NAMES.values())
@@ -378,7 +382,7 @@ async def test_a_follower_enforces_the_scope_before_it_runs_or_forwards_a_read(c
 
 
 async def test_a_limited_certificate_cannot_run_a_node(ca: Authority) -> None:
-    """HELLO-18: A node could send to, look up and watch any actor, and receive others' messages."""
+    """HELLO-18: A full node cannot connect with a limited certificate, because nodes can reach any actor."""
     async with leader(ca) as n1, peer_of(n1, greet=False, tls=limited(ca).client_context()) as peer:
         peer.send(peer.hello())
         error = (await peer.next()).payload
@@ -409,7 +413,10 @@ async def test_a_dialed_peer_does_not_become_a_node_by_calling_itself_light(ca: 
 
 @pytest.mark.parametrize("role", ["administrator", "member"])
 async def test_a_limited_certificate_with_a_higher_role_is_refused(role: str, ca: Authority) -> None:
-    """HELLO-18: Another CA can issue one, and its issuer would believe that it is limited."""
+    """HELLO-18: The handshake fails for a limited certificate whose role is neither client nor worker.
+
+    Another CA could issue one, and wrongly believe that the limits apply.
+    """
     async with leader(ca) as n1, connect(n1, limited(ca, role)) as mail:
         with pytest.raises(HandshakeError, match="only clients and workers can be limited"):
             await mail.wait_ready(BOUND)

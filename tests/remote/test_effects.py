@@ -69,6 +69,8 @@ async def test_effect_of_a_nested_ask_does_not_reach_the_outer_caller() -> None:
     ],
 )
 def test_absent_or_unknown_effect_means_maybe(code: str, field: str | None, effect: str) -> None:
-    """[MSG-14]"""
+    """[MSG-14] An error response whose `effect` field is absent or unrecognized decodes with the effect
+    "maybe".
+    """
     error: CastyError = decode_error(AskResponse(1, code=code, effect=field), NodeId("a"))
     assert error.effect == effect

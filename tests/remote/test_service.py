@@ -50,7 +50,11 @@ async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
 async def test_request_for_a_group_is_refused_without_harm_to_the_connection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """MSG-3: Casty 0.5 logs ACTOR_FAILED and backs off. It would hide or quickly retry some other errors."""
+    """MSG-3: A request for an actor group, a removed feature, fails with ACTOR_FAILED and leaves the connection
+    open.
+
+    That code makes a caller running Casty 0.5 log the error and back off.
+    """
     async with pair() as (a, b):
         probe = await b.spawn(Probe[str], name="probe")
         # This watch would report "unreachable" if the connection closed.

@@ -57,7 +57,9 @@ def test_an_index_may_be_kept_added_renamed_or_removed(indexed: Path, kind: type
 
 
 def test_a_method_that_was_changed_must_be_renamed(indexed: Path) -> None:
-    """[ACTOR-118]"""
+    """[ACTOR-118] The backup check reports an index method that no longer yields the stored entries, and
+    advises a rename.
+    """
     count, example = problems(indexed, Changed)
     assert count == "'user': 1 of 3 actors cannot be read"
     assert example.startswith("  user/1: its stored entries in the index user.by_email differ")
@@ -72,7 +74,9 @@ def test_duplicates_are_reported_only_for_a_unique_index(unindexed: Path) -> Non
 
 
 def test_a_new_method_that_fails_is_reported_and_soon_given_up(unindexed: Path) -> None:
-    """[ACTOR-121]"""
+    """[ACTOR-121] The backup check reports a new index method that raises, and stops trying it after three
+    actors.
+    """
     summary, *examples = problems(unindexed, Failing)
     assert summary == "the index user.by_email cannot be built; the remaining actors were not tried"
     assert [each.split(":")[0].strip() for each in examples] == ["user/0", "user/2", "user/3"]

@@ -82,7 +82,9 @@ def test_a_declaration_covers_replies_results_fields_and_subclasses(declaration:
 
 @pytest.mark.parametrize("value", [Credentials(), Pair(), Level.LOW, Model(), Login(), Count()], ids=repr)
 def test_general_base_classes_declare_nothing(value: object) -> None:
-    """CLIENT-7"""
+    """CLIENT-7: Declaring a general type such as `object` or `BaseModel` does not let clients send its
+    subclasses.
+    """
     general = [Any, object, dict, tuple, int, Sequence, Enum, BaseModel, Request[Any], Job[Any]]
     with pytest.raises(UnknownTypeError, match="not accepted from clients"):
         decode_from_client(general, value)

@@ -27,7 +27,7 @@ class Basket(casty.Actor[Add]):
 
 
 class Cart(casty.ReplicatedActor[Add | str | casty.Done[Charge]]):
-    """An actor that misuses a class with the same name as the expected one, in the way each message names."""
+    """An actor that uses a same-named copy of a class as a message, base class, job or actor class."""
 
     async def receive(self, msg: Add | str | casty.Done[Charge], ctx: casty.ReplicatedContext[Any]) -> None:
         match msg:

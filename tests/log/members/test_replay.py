@@ -102,7 +102,11 @@ async def test_replaying_member_that_wins_an_election_transfers_leadership(
 
 @each_stall
 async def test_first_member_to_finish_leads_if_all_are_replaying(cluster: Cluster, stall: Stall) -> None:
-    """REQUEST-11: Until then, the elected leader stays. Later finishers do not move leadership again."""
+    """REQUEST-11: If all members are replaying their logs, the elected leader stays until another member
+    finishes.
+
+    Leadership then moves to that member, and does not move again when the rest finish.
+    """
     stores = SlowStores(cluster, stall)
     await stores.start()
     await stores.restart_stalled(*NODES)
@@ -136,7 +140,9 @@ async def test_member_is_chosen_again_as_soon_as_its_replay_ends(cluster: Cluste
 
 
 async def test_running_member_replays_when_it_receives_a_snapshot(cluster: Cluster) -> None:
-    """REQUEST-11."""
+    """REQUEST-11: A running member that is still restoring a received snapshot is passed over in a leadership
+    transfer.
+    """
     stores = SlowStores(cluster, stall_snapshots)
     await stores.start()
     stores.stalled.add("n2")

@@ -108,7 +108,7 @@ class _EmbeddedShop(Deployment):
 
 
 async def _write_early(system: DistributedActorSystem, shop: Any) -> None:
-    """Write as soon as the node leads, which a version that is then refused must not allow."""
+    """Try a write as soon as the node is ready, to reveal a version that writes before its start is refused."""
     with suppress(CastyError):
         await system.wait_ready()
         await system.ref("stock/pot").ask(shop.Add(1))

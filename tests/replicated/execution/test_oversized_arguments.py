@@ -192,7 +192,9 @@ async def test_oversized_arguments_cost_bounded_work(cluster: Cluster) -> None:
 
 
 async def test_a_string_that_is_too_long_for_an_index_still_selects_entries(cluster: Cluster) -> None:
-    """[ACTOR-117]"""
+    """[ACTOR-117] A string that is too long to be stored in an index still works as an argument of `where` and
+    `range`.
+    """
     system = await cluster.start(1, lambda node: node.replicate("subject", Subject))
     await system.ref("subject/1").ask(None)
 

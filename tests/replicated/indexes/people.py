@@ -26,7 +26,7 @@ class Delete(casty.Request[None]):
 
 @dataclass(frozen=True)
 class Run(casty.Request[Any]):
-    """Runs the function that `scripts` has under this name, in a transaction."""
+    """Makes `Directory` run the function `scripts[name]` in a transaction, and reply with its result."""
 
     name: str
 
@@ -45,7 +45,7 @@ scripts: dict[str, Callable[[Any], Any]] = {}
 
 
 class Person(casty.ReplicatedActor[Update | Delete]):
-    """The version without indexes."""
+    """A replicated actor with an email address and tags. Its subclasses add indexes; this version has none."""
 
     def __init__(self) -> None:
         self.email = ""
@@ -78,7 +78,7 @@ class SharingPerson(Person):
 
 
 class Directory(casty.ReplicatedActor[Run | Emails | Runs]):
-    """Reads the indexes of the class `kind`."""
+    """A replicated actor that runs queries and scripts against the indexes of the "person" actors."""
 
     kind: Any = UniquePerson
 

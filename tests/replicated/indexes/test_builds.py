@@ -60,7 +60,11 @@ async def test_a_rollback_drops_the_index_and_the_next_deploy_builds_it_again(cl
 
 @pytest.mark.extended
 async def test_a_duplicate_stops_the_build_until_it_is_removed(cluster: Cluster) -> None:
-    """[ACTOR-118], [ACTOR-120], [ACTOR-122] Making an index unique rebuilds it, and sent messages wait."""
+    """[ACTOR-118], [ACTOR-120], [ACTOR-122] Making an index unique rebuilds it, and a duplicate entry stops
+    that build until it is removed.
+
+    Meanwhile, asks that read the index fail, and sent messages that read it wait.
+    """
     app = App(SharingPerson)
     system = await cluster.start(3, app)
     await update(system, 1, "secret")
@@ -146,7 +150,10 @@ class ShoutingPerson(UniquePerson):
 async def test_a_build_continues_across_a_failover_beside_writes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-120], [ACTOR-122] Queries wait for the build. Other readers fail, and delay no later message."""
+    """[ACTOR-120], [ACTOR-122] An index build survives a change of leader while writes continue.
+
+    Queries wait for the build. Other messages that read the index fail without delaying later messages.
+    """
     app = App(Person)
     system = await cluster.start(3, app)
     expected = {f"{number:03}": f"old{number}" for number in range(300)}
@@ -244,7 +251,11 @@ async def test_writes_during_a_build_are_checked_against_the_existing_entries(cl
 
 @pytest.mark.extended
 async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(cluster: Cluster) -> None:
-    """[ACTOR-118] Such a leader can delete an actor's entries, but `set --force` restarts the build."""
+    """[ACTOR-118] A leader that does not declare an actor type keeps the type's indexes until the type is
+    retired.
+
+    Deleting an actor removes its entries, and `casty actors set --force` restarts the build.
+    """
     app = App(UniquePerson)
     system = await cluster.start(1, app, accept_unreadable=True)
     await update(system, 1, "a")

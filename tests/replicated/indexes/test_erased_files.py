@@ -187,8 +187,9 @@ async def test_no_file_has_a_value_of_a_dropped_index(members: Members) -> None:
     indirect=["members"],
 )
 async def test_no_file_has_a_value_of_a_half_built_index(members: Members, obstacle: str) -> None:
-    """[ACTOR-92] The last user stops the build. The compatibility check, which saves its results in the file
-    `checked`, meets that user too.
+    """[ACTOR-92] `casty erase` removes deleted values from an index whose build is stuck at the last user.
+
+    That user's value must not appear in `checked`, the compatibility check's result file, either.
     """
     async with members.running(User) as system:
         await members.add_users(system, *NAMES, obstacle)

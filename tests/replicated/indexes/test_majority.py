@@ -109,7 +109,10 @@ async def sign_up_twice(system: Any) -> None:
 async def test_changing_an_index_causes_no_lasting_outage(
     cluster: Cluster, old: type[Person], new: type[Person], names: list[str], down: str | None
 ) -> None:
-    """[ACTOR-118] Each member leads at each stage. n3 is down throughout, or n1 dies once it is upgraded."""
+    """[ACTOR-118] Writes succeed under every leader at each stage of a rolling deploy that changes an index.
+
+    Variants keep n3 down throughout, or kill n1 once it is upgraded.
+    """
     kinds = dict.fromkeys(NAMES, old)
     system = await cluster.start(3, lambda member: member.replicate("person", kinds[str(member.node_id)]))
     written = 0
@@ -147,7 +150,9 @@ async def test_changing_an_index_causes_no_lasting_outage(
 async def test_a_stale_leader_neither_drops_nor_creates_an_index(
     cluster: Cluster, stale: tuple[type[Person], type[Person]]
 ) -> None:
-    """[ACTOR-118], [ACTOR-119] This holds even for types without actors."""
+    """[ACTOR-118], [ACTOR-119] A leader whose index declarations differ from the majority's neither drops nor
+    creates an index, even for a type that has no actors.
+    """
     kinds: dict[str, tuple[type[Person], type[Person]]] = dict.fromkeys(NAMES, (UniquePerson, Person))
 
     def setup(member: casty.DistributedActorSystem) -> None:

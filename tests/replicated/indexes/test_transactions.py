@@ -193,7 +193,9 @@ async def test_an_invalid_result_fails_the_message_without_showing_values(
 
 
 async def test_a_row_changes_even_if_it_sorts_the_same(cluster: Cluster) -> None:
-    """[ACTOR-117] The same instant in another time zone replaces the stored value."""
+    """[ACTOR-117] An index entry is updated even if the new value sorts the same, like one instant in another
+    time zone.
+    """
     system = await cluster.start(1, App(Moody))
     await update(system, 1, "utc")
     await update(system, 1, "east")
@@ -203,7 +205,9 @@ async def test_a_row_changes_even_if_it_sorts_the_same(cluster: Cluster) -> None
 
 
 async def test_a_bound_of_another_kind_of_time_is_rejected(cluster: Cluster) -> None:
-    """[ACTOR-121] Such a bound would silently select all entries or none."""
+    """[ACTOR-121] On an index of aware datetimes, `range` raises TypeError for a naive datetime or a date as a
+    bound.
+    """
     system = await cluster.start(1, App(Moody))
     naive = NOON.replace(tzinfo=None)
 
@@ -247,7 +251,9 @@ class Typed(UniquePerson):
 
 
 async def test_a_range_selects_only_values_of_the_type_of_its_bounds(cluster: Cluster) -> None:
-    """[ACTOR-121] A sweep of what has expired must not find what never expires."""
+    """[ACTOR-121] `range` on an index of mixed types returns only values of its bounds' type, and so never
+    includes None.
+    """
     system = await cluster.start(1, App(Typed))
 
     async def select(ctx: Any) -> None:
@@ -307,7 +313,7 @@ class Dated(UniquePerson):
 
 
 async def test_a_cursor_of_another_type_is_rejected(cluster: Cluster) -> None:
-    """[ACTOR-121] Such a cursor would silently restart the list, or end it."""
+    """[ACTOR-121] `page` raises TypeError if the cursor `after` has other types than the index's entries."""
     system = await cluster.start(1, App(Dated))
     await update(system, 1, "secret", "tag")
 
@@ -327,7 +333,7 @@ async def test_a_cursor_of_another_type_is_rejected(cluster: Cluster) -> None:
 
 
 async def test_a_cursor_need_not_be_an_entry_of_the_selection(cluster: Cluster) -> None:
-    """[ACTOR-117] Its entry may be gone, lie outside the range, or have been the only one of its shape."""
+    """[ACTOR-117] `page` accepts a cursor whose entry no longer exists, or lies outside the selected range."""
     system = await cluster.start(1, App(Dated))
     await update(system, 1, "a")
     await update(system, 2, "c")

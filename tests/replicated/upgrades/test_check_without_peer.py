@@ -80,7 +80,11 @@ async def run_embedded(
 
 
 async def test_last_version_that_passed_always_starts(tmp_path: Path) -> None:
-    """[ACTOR-96] What it cannot read does not count against the next version either."""
+    """[ACTOR-96] The last application version that passed the compatibility check restarts despite unreadable
+    records.
+
+    Those records do not block the next version either.
+    """
     await run_embedded(tmp_path, User, "user/a")
     for _ in range(2):
         with pytest.raises(UnusableStorageError, match=r"user/a.*start once with accept_unreadable$"):
@@ -94,7 +98,9 @@ async def test_last_version_that_passed_always_starts(tmp_path: Path) -> None:
 
 
 async def test_directory_without_saved_fingerprints_samples_every_type(tmp_path: Path) -> None:
-    """[ACTOR-96] As after a restore."""
+    """[ACTOR-96] If the file of earlier check results is missing, as after a restore, the check samples every
+    actor type.
+    """
     await run_embedded(tmp_path, User, "user/a")
     (tmp_path / "checked").unlink()
     with pytest.raises(UnusableStorageError, match="may always have been unreadable"):
@@ -105,7 +111,11 @@ async def test_directory_without_saved_fingerprints_samples_every_type(tmp_path:
 async def test_version_that_the_sample_let_through_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96] It may have written what the previous version cannot read."""
+    """[ACTOR-96] A version that started because the check's sample missed an unreadable record can also start
+    again.
+
+    By then, it may have written records that the previous version cannot read.
+    """
     await run_embedded(tmp_path, User, "user/a")
     with monkeypatch.context() as patch:
         patch.setattr(policy, "SAMPLE_RECORDS", 0)
@@ -114,7 +124,9 @@ async def test_version_that_the_sample_let_through_restarts(
 
 
 async def test_type_declared_after_the_start_does_not_count_as_missing(tmp_path: Path) -> None:
-    """[ACTOR-96]"""
+    """[ACTOR-96] The compatibility check accepts stored actors of a type that the application declares only
+    after startup.
+    """
     for version in (User, User, WithAge):
         await run_embedded(
             tmp_path, version, "late/a", "user/a", after_start=lambda system: system.replicate("late", User)
@@ -226,7 +238,9 @@ class Greet(casty.Job[None]):
 
 
 async def test_refused_member_hosts_no_actors_and_takes_no_jobs(cluster: Cluster) -> None:
-    """[ACTOR-96] It starts to do all of that once the record is repaired."""
+    """[ACTOR-96] A member that fails the compatibility check runs no distributed actors, singletons or jobs
+    until the unreadable record is repaired.
+    """
     versions: dict[str, type[ReplicatedActor[str]]] = dict.fromkeys(NODES, User)
     started: set[str] = set()
 

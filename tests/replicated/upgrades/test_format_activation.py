@@ -44,7 +44,10 @@ async def formats_of(cluster: Cluster) -> set[int]:
 
 
 async def test_only_a_write_activates_and_in_a_batch_of_its_own(cluster: Cluster) -> None:
-    """[ACTOR-106], FORMAT-2: Neither an election nor a command causes a batch."""
+    """[ACTOR-106], FORMAT-2: The first actor write activates store format 5, in a separate batch.
+
+    Elections and commands do not.
+    """
 
     def with_callback(system: DistributedActorSystem) -> None:
         setup(system)
@@ -90,7 +93,9 @@ async def test_a_timer_activates_and_an_absent_member_does_not_prevent_it(cluste
 async def test_a_leader_that_has_not_passed_its_check_activates_nothing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-106], FORMAT-2."""
+    """[ACTOR-106], FORMAT-2: A leader refuses to activate store format 5 until it has passed its compatibility
+    check.
+    """
     releases = [previous_release, setup]
     system = await cluster.start(1, lambda member: releases[0](member))
     await system.ref("notes/1", Notes).ask("a")

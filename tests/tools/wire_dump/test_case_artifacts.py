@@ -18,7 +18,10 @@ from wire_dump.cli import main
 
 
 def saved(script: Script, folder: Path, *, started: str) -> Outcome:
-    """Run a case whose trace is the script, in which the suite started the given nodes. Keep its artifacts."""
+    """Run a conformance case whose trace is `script`, and keep its artifacts in `folder`.
+
+    `started` lists the nodes to record as started by the suite, separated by spaces.
+    """
 
     async def run(env: CaseEnv) -> None:
         for node in started.split():

@@ -95,7 +95,9 @@ CONNECTIONS = {
 def test_frames_of_a_quiet_connection_appear_within_a_second(
     name: str, build: Callable[[list[Packet]], bytes], next_packet_bytes: int, watch: Watch
 ) -> None:
-    """The writer may also pause within the header or the data of the next packet."""
+    """Frames read from a pipe appear within a second, even if the writer pauses in the middle of the next
+    packet.
+    """
     packets = CONNECTIONS[name].packets
     size = len(build(packets)) + next_packet_bytes
     shown = watch([(0.0, build([*packets, packets[0]])[:size])])
