@@ -46,7 +46,7 @@ class FaultyBucket:
             del self.objects[f"{folder}/{name}"]
 
     def fail(self, *operations: str) -> None:
-        """Make the given operations fail, or by default, all of them."""
+        """Make the named bucket operations, such as "read", fail. With no names, every operation fails."""
 
         def before(operation: str, name: str) -> None:
             if operation in operations or not operations:

@@ -50,7 +50,7 @@ def read_start_marker(bucket: FaultyBucket) -> chains.StartMarker:
 
 @pytest.fixture
 def bucket() -> FaultyBucket:
-    """A chain in archive format 1, which every later release must read."""
+    """Return a bucket that holds one chain in archive format 1, which every later release must read."""
     bucket = FaultyBucket()
     last = SNAPSHOT.last_included_index
     marker = (last - 1).to_bytes(8) + last.to_bytes(8) + SNAPSHOT.size.to_bytes(8)
@@ -62,7 +62,10 @@ def bucket() -> FaultyBucket:
 
 
 def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
-    """What is written equals what was read, so old archives stay readable and `gunzip` yields a backup."""
+    """The code writes archive files exactly as the manual describes format 1.
+
+    Old archives therefore stay readable, and `gunzip` turns an archived backup into an ordinary backup file.
+    """
     assert chains.chains_in(bucket) == [chains.Chain(CHAIN, 1798588800000, CLUSTER, "main")]
     assert read_segment(bucket) == (ENTRIES, 5)
     last = SNAPSHOT.last_included_index
@@ -84,7 +87,10 @@ def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
 def test_damage_is_refused_or_harmless(
     bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
 ) -> None:
-    """[ACTOR-128] A flipped bit may be in a field of the gzip header that nothing uses."""
+    """[ACTOR-128] A truncated or extended archive file is refused, and a flipped bit never yields wrong data.
+
+    A flipped bit may go unnoticed only if it changes nothing, as in an unused field of the gzip header.
+    """
     random = Random(0)
     original = bucket.objects[name]
     expected = read(bucket)
@@ -129,7 +135,7 @@ def test_segment_with_a_valid_checksum_is_still_validated(
 def test_decompression_bomb_is_refused_in_bounded_memory(
     bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
 ) -> None:
-    """The file begins correctly, and continues with a gigabyte of zeros."""
+    """A small archive file that expands to a gigabyte of zeros is refused without using much memory."""
     compressor = zlib.compressobj(wbits=31)
     start = compressor.compress(gzip.decompress(bucket.objects[name])) + compressor.flush(zlib.Z_FULL_FLUSH)
     megabyte = compressor.compress(bytes(1 << 20)) + compressor.flush(zlib.Z_FULL_FLUSH)

@@ -1,4 +1,4 @@
-"""After a clock jump, a restore to a time is right or refuses."""
+"""After the cluster's clock has jumped ahead, `casty restore --until TIME` gives the right state or refuses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.archive.test_restore import START, History, refusal, restored, until
 
 
 def notes_in(bucket: FaultyBucket, target: Target) -> bytes:
-    """Return the backup and the log that a restore would write."""
+    """Return the bytes of the backup and the log that a restore to `target` would write."""
     replay = Replay.of(bucket, target)
     return b"".join([*replay.backup(), *(entry.data for entries in replay.log() for entry in entries)])
 
@@ -27,7 +27,11 @@ def notes_in(bucket: FaultyBucket, target: Target) -> bytes:
 async def test_times_are_refused_until_the_real_clock_has_caught_up(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-128] By the time of the restores, no time in the archive is in the future any more."""
+    """[ACTOR-128] After a clock jump, a restore refuses times at which the cluster's time was ahead.
+
+    Times before the jump can be restored, and so can times after the real clock has caught up. The restores run
+    late enough that no timestamp in the archive is still in the future.
+    """
     bucket = FaultyBucket()
     monkeypatch.setattr(Platform, "open_bucket", staticmethod(lambda url: bucket))
     system = await cluster.start(1, setup_notes, archive=URL)

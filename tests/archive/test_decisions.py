@@ -1,4 +1,4 @@
-"""The archiver's decisions about lineages, new chains and retention."""
+"""The archiver's decisions: which history to continue, when to start a new chain, and what to keep."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
 def test_leader_never_guesses_between_lineages(
     verdicts: dict[str, Verdict], previous: str | None, expected: str | None
 ) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] The leader chooses which branch (lineage) of the archive to continue, without guessing.
+
+    It decides by how each branch's chain compares with its own log.
+    """
     by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
     stored = {0: frozenset(History("ab", lineage) for lineage in verdicts)}
     listing = Listing(tuple(by_chain), (Timeline(0),), stored, frozenset(), frozenset(), {})
@@ -85,6 +88,6 @@ def test_leader_never_guesses_between_lineages(
 def test_when_a_new_chain_begins(
     log_bytes: int, backup_bytes: int, newest_time: int, now: int, expected: bool
 ) -> None:
-    """[ACTOR-124]"""
+    """[ACTOR-124] The current chain's age, log size and backup size decide when a new chain is due."""
     current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
     assert decisions.needs_new_chain(current, newest_time, now, is_daily=log_bytes > 0) is expected

@@ -67,7 +67,7 @@ async def erase(cluster: Cluster) -> None:
 def test_batch_with_any_other_change_is_a_write(
     keys: dict[bytes, bytes | None], ranges: list[tuple[bytes, bytes]], expected: bool
 ) -> None:
-    """[ACTOR-124]"""
+    """[ACTOR-124] A log entry counts as a lease renewal only if it changes nothing else."""
     writes = Writes()
     writes.keys = keys
     writes.ranges = ranges
@@ -80,7 +80,10 @@ def test_batch_with_any_other_change_is_a_write(
 async def test_renewals_are_deferred_but_never_omitted(
     cluster: Cluster, bucket: FaultyBucket, trigger: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] A renewal follows every 2.5 seconds."""
+    """[ACTOR-124] Lease renewals alone cause no upload at first, but they all reach the archive later.
+
+    They are uploaded with the next write, shutdown or erasure, or once many have accumulated.
+    """
     if trigger == "many entries":
         monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 20)
     kept_entries = 30 if trigger == "few kept entries" else 5000
@@ -115,7 +118,10 @@ async def test_renewals_are_deferred_but_never_omitted(
 async def test_renewals_make_no_daily_chain_due(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] Here a day has 20 seconds. A new leader finds out that the archived log has no write."""
+    """[ACTOR-124] A cluster that only renews leases starts no new daily chain, even after a change of leader.
+
+    The next real write starts one. The test shortens a day to 20 seconds.
+    """
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
     monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 3)
     system = await cluster.start(3, setup_notes, archive=URL)
@@ -156,7 +162,10 @@ async def test_erasure_waits_only_briefly_for_a_hanging_archive(cluster: Cluster
 async def test_chain_that_cannot_be_restored_is_replaced(
     cluster: Cluster, bucket: FaultyBucket, damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-125] The damage is not at the chain's end. A new leader reads each earlier segment once."""
+    """[ACTOR-125] A missing or damaged file before the chain's end makes the leader start a new chain.
+
+    An intact chain is kept, and a new leader reads its segments only once.
+    """
     monkeypatch.setattr(archiver, "LISTING_SECONDS", 5.0)
     monkeypatch.setattr(archiver, "SEGMENT_SECONDS", 1.0)
     system = await cluster.start(1, setup_notes, archive=URL)

@@ -1,4 +1,8 @@
-"""Who may write to an archive: take-overs, copied data directories, conflicts, and the forks of Casty 0.5."""
+"""Which cluster may write to an archive.
+
+The tests cover `--take-over`, copied data directories, two clusters that write at once, and the forked
+histories that Casty 0.5 left in archives.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ def take_over(bucket: Bucket, owner: OwnerId) -> None:
 
 
 def follow_advice(bucket: Bucket, error: str | None) -> None:
-    """Do what the command at the end of an error does, after checking that a warning precedes it."""
+    """Run the `--take-over` that an error message recommends, after checking that the message warns first."""
     assert error is not None
     warning, _, owner = error.partition(" --take-over ")
     assert "do not take the archive over" in warning
@@ -120,7 +124,10 @@ async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timel
 async def test_divergence_stops_the_leader_until_a_take_over(
     cluster: Cluster, bucket: FaultyBucket, evidence: str
 ) -> None:
-    """[ACTOR-126] The conflict is recorded even if that fails at first, and the log is compacted meanwhile."""
+    """[ACTOR-126] A leader that finds another writer's data stops archiving until `--take-over` is run.
+
+    It records the conflict in the bucket, even if the first attempts fail and its log is compacted meanwhile.
+    """
 
     def refuse_marks(operation: str, name: str) -> None:
         if name.startswith("conflict"):
@@ -156,7 +163,11 @@ async def test_divergence_stops_the_leader_until_a_take_over(
 async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_everything(
     cluster: Cluster, bucket: FaultyBucket, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-126] [ACTOR-127] An idle leader notices the take-over that resolves it within seconds."""
+    """[ACTOR-126] [ACTOR-127] If an archive's owner is unclear, the leader reports an error.
+
+    It keeps archiving, and deletes nothing. After the operator runs `--take-over`, the error clears within
+    seconds, even in an idle cluster.
+    """
     system = await cluster.start(1, setup_notes, archive=URL)
     await asyncio.sleep(2)
     (chain,) = complete_chains(bucket)
@@ -189,7 +200,10 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
 async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-126] An upgrade never stops archiving."""
+    """[ACTOR-126] If the archive's history is already forked, a leader that meets foreign data forks again.
+
+    It records no conflict and keeps archiving, as Casty 0.5 did, so that an upgrade never stops archiving.
+    """
     system = await cluster.start(1, setup_notes, archive=URL)
     await asyncio.sleep(2)
     (chain,) = complete_chains(bucket)
@@ -208,7 +222,10 @@ async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
 async def test_copy_of_a_directory_writes_only_after_a_take_over(
     keeps_inodes: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] [ACTOR-126] Even the shortest run is archived, and a renamed directory is no copy."""
+    """[ACTOR-124] [ACTOR-126] A node on a copied data directory archives nothing until `--take-over` is run.
+
+    A directory that was only renamed keeps archiving, even if its node runs for just one write.
+    """
     if keeps_inodes:
         monkeypatch.setattr(Disk, "inode", lambda disk, path: 1)
     archive = tmp_path / "archive"

@@ -1,4 +1,4 @@
-"""A restore overlaps its downloads, and holds a bounded number of chunks."""
+"""A restore downloads several parts of an archive concurrently, but keeps only a bounded number in memory."""
 
 from __future__ import annotations
 

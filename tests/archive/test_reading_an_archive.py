@@ -120,7 +120,11 @@ def test_export_and_check_backup_refuse_what_a_restore_refuses(
 
 @pytest.mark.parametrize("origin", ["recover", "backup file"])
 def test_command_in_the_error_gives_the_archive_to_a_rebuilt_cluster(origin: str, tmp_path: Path) -> None:
-    """[ACTOR-128] Neither command knows of the archive, so the new cluster must report how to take it over."""
+    """[ACTOR-128] A cluster rebuilt by `casty recover` or from a file refuses to start on the old archive.
+
+    Its error contains a `casty backup --take-over` command. After that command, the cluster starts and archives
+    again.
+    """
     archive = tmp_path / "the archive"
     archive.mkdir()
     data = tmp_path / "data"
@@ -195,7 +199,10 @@ def test_forged_store_is_refused_in_little_memory(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """[REPLICA-5] The checksums match, and the damage lies beyond what listing the archive reads."""
+    """[REPLICA-5] Every reader of an archive refuses a backup with a malformed store, in little memory.
+
+    The backup's checksums are valid, and the damage is too far into the file for a listing to find it.
+    """
     monkeypatch.setattr(
         Store, "snapshot", lambda store: iter([store.head(), pack(b"~"), pack(bytes(999)), tail])
     )
@@ -208,7 +215,10 @@ def test_forged_store_is_refused_in_little_memory(
 
 @pytest.mark.parametrize("large", ["key", "value"])
 def test_large_compressible_item_is_verified_and_restored_in_little_memory(large: str, tmp_path: Path) -> None:
-    """With a raised `max_frame_size`, a genuine backup can look like a compression bomb."""
+    """A valid backup with a 40 MiB key or value is verified and restored in little memory.
+
+    Such an item is legal with a raised `max_frame_size`, and must not be mistaken for a compression bomb.
+    """
     writes = Writes()
     writes.keys = {b"~" * (40 << 20): b""} if large == "key" else {b"~large": bytes(40 << 20)}
     history = History(tmp_path / "archive")

@@ -107,7 +107,7 @@ class History:
 
 @pytest.fixture(autouse=True)
 def _no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests write hundreds of files, and none of them cuts the power."""
+    """Disable syncing to disk for speed. These tests write hundreds of files, and simulate no power failure."""
     for name in ("sync", "sync_data", "sync_directory"):
         monkeypatch.setattr(Disk, name, lambda self, file: None)
     monkeypatch.setattr(DirectoryHandle, "sync", lambda self: None)
@@ -243,7 +243,7 @@ def test_a_restore_stops_at_its_target_and_is_paused_unless_resumed(
 
 
 def test_restored_entries_keep_their_terms(history: History) -> None:
-    """[ACTOR-128] The apply callback gets a command's term, and may have stored it."""
+    """[ACTOR-128] Restored log entries keep their Raft terms, which an apply callback may have stored."""
     history.elect()
     history.command(b"\x01")
     history.elect()
@@ -259,7 +259,10 @@ def test_restored_entries_keep_their_terms(history: History) -> None:
 
 
 def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
-    """The old chain grows while the new backup is uploaded, and the leader may die before the new one does."""
+    """A restore uses an older chain if its log reaches further than the newest chain does.
+
+    This happens when the leader extends the old chain while it uploads a new backup, and then dies.
+    """
     history.write_chain(2500, 2, [12])
     history.write_chain(10_500, 10, [])
     assert restored(history)[0] == history.items_at(12)
@@ -267,7 +270,11 @@ def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
 
 
 def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
-    """The next backup has the same last change, although it was taken much later and after an election."""
+    """A time between two chains can be restored if nothing changed between them.
+
+    Here the second chain's backup was taken much later, after an election, but its last change is the first
+    chain's last change.
+    """
     history = History(tmp_path / "archive")
     history.change(1000)
     history.elect()
@@ -292,7 +299,10 @@ def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
 def test_a_target_outside_the_archive_is_refused_with_what_there_is(
     options: list[str], text: str, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128] The error includes the table that `casty backup --list` prints."""
+    """[ACTOR-128] A restore to a point that the archive does not cover is refused.
+
+    The error shows what it does cover, in the table that `casty backup --list` prints.
+    """
     history.write_chain(2500, 2, [5, 8])
     history.write_chain(12_500, 12, [20])
     assert main(["backup", "--list", str(history.archive)]) == 0
@@ -312,7 +322,10 @@ def test_a_target_outside_the_archive_is_refused_with_what_there_is(
 def test_a_bad_segment_stops_only_the_restores_that_need_it(
     first: int, harm: str, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nothing records that a last segment existed, but a time that it covered is refused all the same."""
+    """A missing or damaged log segment makes restores beyond it fail, while earlier points still restore.
+
+    The loss of the very last segment leaves no trace, but a restore to a time in it is refused anyway.
+    """
     file = segment(history.write_chain(2500, 2, [5, 9, 20]), first)
     (Path.unlink if harm == "missing" else flip_a_bit)(file)
     error = refusal(history, capsys, *until(15_000))
@@ -349,7 +362,10 @@ def test_an_older_chain_does_not_silently_replace_a_bad_backup(
 def test_links_and_pipes_are_reported_as_damage(
     name: str, replacement: str, history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-129] The link's target is intact, so following it would go unnoticed."""
+    """[ACTOR-129] An archive file that was replaced by a symbolic link or a named pipe is reported as damaged.
+
+    The link points to the intact file, so the test fails if a reader follows it.
+    """
     history.write_chain(2500, 2, [12])
     path = history.write_chain(10_500, 10, [20]) / name
     moved = path.rename(tmp_path / "moved")
@@ -422,7 +438,10 @@ def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: Histor
 
 
 def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -> None:
-    """[ACTOR-129] A restore opens the backup twice, and without a start marker, each version passes."""
+    """[ACTOR-129] A restore fails if the chain's backup is swapped for another valid one between its two reads.
+
+    The test deletes the start marker, which would otherwise reveal that the second backup is the wrong one.
+    """
     older = history.write_chain(2500, 2, [])
     chain = history.write_chain(10_500, 10, [])
     (chain / chains.START_MARKER).unlink()
@@ -436,7 +455,11 @@ def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -
 def test_damage_at_the_end_of_a_large_backup_is_found(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Listing reads only the beginning of a backup, so this shows after the restore has begun to write."""
+    """A restore fails cleanly if a large backup is damaged near its end.
+
+    Listing the archive reads only the beginning of a backup, so the damage is found after the restore has begun
+    to write files.
+    """
     history = History(tmp_path / "archive")
     flip_a_bit(history.write_chain(0, 1, [], Random(0).randbytes(3 << 20)) / chains.BACKUP, -1000)
     assert main(["backup", "--list", str(history.archive)]) == 0
@@ -457,7 +480,10 @@ def test_an_unfinished_upload_does_no_harm(history: History, capsys: pytest.Capt
 def test_the_operator_chooses_between_histories(
     cluster: int, lineage: str, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """This applies before the second history's first chain too, because a copy diverges before that."""
+    """If an archive holds two different histories, a restore refuses until `--chain` selects one.
+
+    That includes times before the second history's first backup, because the two may have diverged earlier.
+    """
     history.write_chain(2500, 2, [20])
     other = History(history.archive, cluster, lineage)
     other.change(30_000)
@@ -473,7 +499,10 @@ def test_the_operator_chooses_between_histories(
 
 
 def test_commands_without_a_time_need_an_index(history: History, capsys: pytest.CaptureFixture[str]) -> None:
-    """[RESTORE-2] Only the batches around a command for the apply callback say when it was committed."""
+    """[RESTORE-2] A restore refuses a time among commands for the apply callback, which have no timestamp.
+
+    The error gives the range of `--until-index` values to choose from.
+    """
     history.command(b"\x01")
     history.command(b"\x02")
     history.change(30_000)
@@ -500,7 +529,10 @@ def test_a_later_backup_may_hold_later_commands(history: History, capsys: pytest
 def test_a_batch_that_the_cluster_skipped_must_be_skipped_again(
     is_readable: bool, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[COMMIT-5] Applying a readable one would void all later batches, so the restore notices that too."""
+    """[COMMIT-5] A restore refuses an entry that the cluster skipped, unless `--skip-entries` names it.
+
+    This holds even if the entry is readable, because applying it would invalidate every later batch of writes.
+    """
     before = history.revision
     if is_readable:
         history.change(21_000)
@@ -517,7 +549,10 @@ def test_a_batch_that_the_cluster_skipped_must_be_skipped_again(
 
 
 def test_a_batch_without_effect_does_not_end_the_restore(history: History) -> None:
-    """[REPLICA-3] Its time says nothing about the batches after it."""
+    """[REPLICA-3] A restore to a time continues past a rejected batch of writes that has a later timestamp.
+
+    That batch never took effect, so its timestamp says nothing about the batches after it.
+    """
     history.command(Batch(b"\1" * 16, b"\2" * 16, Millis(START + 99_000), Writes()).encode())
     history.change(22_000)
     history.change(23_000)
@@ -530,7 +565,10 @@ def test_a_batch_without_effect_does_not_end_the_restore(history: History) -> No
 def test_the_store_format_is_kept_or_refused(
     base: int, number: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[FORMAT-3] The format may have been activated in the backup or in the log."""
+    """[FORMAT-3] A restore keeps the data's store format, and refuses an unsupported one.
+
+    The format may have been activated in the backup or in the log that follows it.
+    """
     history = History(tmp_path / "archive")
     writes = Writes()
     writes.keys[store_formats.KEY] = store_formats.encode(number)
@@ -550,7 +588,10 @@ def test_the_store_format_is_kept_or_refused(
 def test_an_interrupted_restore_leaves_nothing(
     number: int, exists: bool, history: History, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A directory that existed, such as a mount point, stays and is empty."""
+    """An interrupted restore removes the files that it has written.
+
+    A destination directory that already existed, such as a mount point, remains and is empty.
+    """
     history.write_chain(2500, 2, [5, 20])
     directory = history.archive.parent / "new" / "n1"
     if exists:
@@ -572,7 +613,10 @@ def test_an_interrupted_restore_leaves_nothing(
 
 @pytest.mark.platforms("linux", "darwin", reason="needs chown")
 def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:
-    """Root may restore for a node that runs as another user. Without root, the owner cannot differ."""
+    """Restored files get the owner of the destination directory, so root can restore for another user.
+
+    When the test does not run as root, that owner is the current user.
+    """
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
     chain = history.write_chain(2500, 2, [20])
     directory = history.archive.parent / "new" / "n1"

@@ -88,7 +88,10 @@ def test_restore_discards_the_files_of_a_node_that_never_joined_a_cluster(
 
 @pytest.mark.parametrize("content", ["vote", "damage", "other file", "running node"])
 def test_restore_discards_nothing_else(content: str, archive: Path, tmp_path: Path) -> None:
-    """[STORE-32]"""
+    """[STORE-32] A restore refuses a directory with a vote, a damaged log, an unknown file or a running node.
+
+    It leaves the directory's files unchanged.
+    """
     directory = tmp_path / "data"
     start_node(directory, HardState(Term(1), VOTERS[0], VOTERS) if content == "vote" else None)
     if content == "damage":
@@ -125,7 +128,11 @@ def test_restore_that_fails_at_any_rename_leaves_nothing(
 
 
 def test_node_that_ran_beside_an_unfinished_restore_still_starts(archive: Path, tmp_path: Path) -> None:
-    """[STORE-32] Casty 0.5 started on such a directory, so an upgrade must not stop that node."""
+    """[STORE-32] A data directory with a log and a leftover `restore.unfinished` folder can still be opened.
+
+    Casty 0.5 ran nodes on such directories, so an upgrade must not stop them. A restore refuses to overwrite
+    one.
+    """
     assert restore(archive, tmp_path / "data") == 0
     (tmp_path / "data" / "restore.unfinished").mkdir()
     assert log_in(tmp_path / "data")
@@ -133,7 +140,10 @@ def test_node_that_ran_beside_an_unfinished_restore_still_starts(archive: Path, 
 
 
 def test_if_missing_keeps_existing_data_without_reading_the_archive(archive: Path, tmp_path: Path) -> None:
-    """[ACTOR-131] An outage of the archive must not keep a container from restarting."""
+    """[ACTOR-131] `casty restore --if-missing` does not read the archive if the node already has data.
+
+    An outage of the archive therefore cannot keep a container from restarting.
+    """
     directory = tmp_path / "data"
     assert restore(archive, directory, "--if-missing") == 0
     before = data_files(directory)
@@ -155,7 +165,10 @@ def test_if_missing_lets_a_node_start_empty_only_if_the_archive_is_empty(tmp_pat
 def test_if_missing_refuses_a_cluster_with_several_members(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-131] One lost disk must not depose a cluster that is still running."""
+    """[ACTOR-131] `casty restore --if-missing` refuses the archive of a cluster with more than one member.
+
+    The other members may still be running, and one lost disk must not take the archive away from them.
+    """
     history = History(tmp_path / "archive")
     history.change(1000)
     voters = (*VOTERS, ServerId(NodeId("n2"), StoreId(bytes(16))))
@@ -172,7 +185,10 @@ def test_if_missing_refuses_a_cluster_with_several_members(
 def test_if_missing_refuses_a_cluster_that_has_grown_since_its_last_write(
     archive: Path, tmp_path: Path
 ) -> None:
-    """[ACTOR-131] The new member is not in the archived log, but has recorded its directory."""
+    """[ACTOR-131] `casty restore --if-missing` refuses once a second member has registered with the archive.
+
+    It does so although the archived log still shows only one member.
+    """
     records = OwnerRecords(Folder(archive))
     for storage_id, status in (("a1", 0), ("b2", 78)):
         records.register_directory(records.list_archive(), OwnerId("01" * 16, storage_id, "1"))
@@ -182,7 +198,10 @@ def test_if_missing_refuses_a_cluster_that_has_grown_since_its_last_write(
 def test_restore_fails_if_another_takes_over_first(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-131] The loser leaves no directory on which a second production could start."""
+    """[ACTOR-131] If two restores race to take over an archive, the loser fails and leaves no data directory.
+
+    Otherwise a second production cluster could start from that directory.
+    """
     records = OwnerRecords(Folder(archive))
     winner = OwnerId("ab" * 16)
     require_timed_commands = Replay.require_timed_commands
@@ -201,7 +220,11 @@ def test_restore_fails_if_another_takes_over_first(
 def test_restore_that_is_killed_at_any_rename_is_repeated_or_completed(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[STORE-32] No node starts in between. Each copy of the directory is what a kill would have left."""
+    """[STORE-32] A restore that is killed at any file rename can be rerun.
+
+    No node starts on its partial result. The test simulates each kill by copying the destination directory at
+    that moment.
+    """
     directory = tmp_path / "data"
     start_node(directory)
     copies: list[Path] = []

@@ -1,4 +1,4 @@
-"""Which chains and records leave an archive, across its owners."""
+"""Which old chains and ownership records are deleted from an archive, also after a change of owner."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:
 
 
 class Owners:
-    """Builds the archive of several owners out of one real backup. Their chains are a day apart."""
+    """A builder for an archive that several clusters have owned in turn.
+
+    Every chain reuses the same real backup, and is dated one day after the previous chain.
+    """
 
     def __init__(self, real: FaultyBucket) -> None:
         (chain,) = chains.chains_in(real)
@@ -79,7 +82,10 @@ async def owners(cluster: Cluster, bucket: FaultyBucket) -> Owners:
 
 
 async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain]:
-    """Apply a retention of two days, long after the last chain. Return the chains that are said to be kept."""
+    """Delete the expired chains with a retention of two days, long after the last chain was written.
+
+    Return the chains of earlier owners that are reported as kept beyond the retention period.
+    """
 
     async def run(system: object) -> list[Chain]:
         expiry = Expiry(parts_of(cluster.systems[leader]).node, owners.bucket, BucketCalls(), days=2)
@@ -106,7 +112,10 @@ async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain
 async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
     cluster: Cluster, owners: Owners, case: str, kept_count: int
 ) -> None:
-    """[ACTOR-127] The records of a timeline stay for as long as one of its chains does."""
+    """[ACTOR-127] An earlier owner's last chain expires only if the next owner was restored from its end.
+
+    An owner's records stay in the archive for as long as one of its chains does.
+    """
     owners.take_over(None)
     timeline = owners.records.list_archive().current
     earlier = owners.add_chains(3)
@@ -149,7 +158,10 @@ async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
 
 
 async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Cluster, owners: Owners) -> None:
-    """[ACTOR-127] The third owner continues the second, which says nothing about the first."""
+    """[ACTOR-127] The first owner's last chain is kept even after all of the second owner's data has expired.
+
+    The third owner was restored from the second, but no owner was restored from the first.
+    """
     (first,) = owners.add_chains(1)
     owners.take_over(None)
     (second,) = owners.add_chains(1)
@@ -162,7 +174,10 @@ async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Clu
 
 
 async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: Owners) -> None:
-    """[ACTOR-127] [ACTOR-129]"""
+    """[ACTOR-127] [ACTOR-129] A damaged chain does not count among the newest chains, which never expire.
+
+    An older, intact chain is kept as well.
+    """
     own = owners.add_chains(4)
     owners.bucket.objects[f"{own[2].name}/{chains.BACKUP}"] = b"damaged"
     await expire(cluster, owners, own[-1])
@@ -173,7 +188,11 @@ async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: 
 async def test_erased_data_leaves_the_archive_of_an_idle_cluster(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-127] Here a day has 20 seconds. The daily chains stop once they have displaced the older ones."""
+    """[ACTOR-127] After an erasure, even an idle cluster starts daily chains until the earlier ones have
+    expired.
+
+    Then it stops starting new ones. The test shortens a day to 20 seconds.
+    """
     monkeypatch.setattr(decisions, "DAY_MS", 20_000)
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
     monkeypatch.setattr(archiver, "LISTING_SECONDS", 2.0)

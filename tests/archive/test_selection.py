@@ -1,4 +1,4 @@
-"""Readers follow the archive's owner, and refuse where it is unclear whose data is wanted."""
+"""Which cluster's data a restore reads from an archive that has changed owners, and when it must refuse."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ def history_of(archive: Path, cluster: int, seconds: range, lineage: str = chain
 
 @pytest.fixture
 def first(tmp_path: Path) -> History:
-    """Return the history of the first owner, whose one chain has the entries and seconds from 2 to 20."""
+    """Return the log of the archive's first owner, stored as one chain.
+
+    Entries 2 to 20 are dated at seconds 2 to 20.
+    """
     history = history_of(tmp_path / "archive", 1, range(2, 21))
     history.write_chain(2500, 2, [20])
     return history
@@ -49,7 +52,10 @@ def take_over_by_restore(history: History, index: int) -> None:
 def test_restore_follows_the_owner_of_the_requested_time(
     first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128] The earlier owner has the longer log, so the length must not decide."""
+    """[ACTOR-128] A restore uses the data of the cluster that owned the archive at the requested time.
+
+    By default it uses the current owner, although the earlier owner's log is longer.
+    """
     take_over_by_restore(first, 9)
     second = history_of(first.archive, 2, range(30, 40))
     second.write_chain(33_500, 5, [11])
@@ -69,7 +75,10 @@ def test_restore_follows_the_owner_of_the_requested_time(
 def test_restore_point_stands_in_until_the_new_owner_has_a_chain(
     first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128] Losing the disk again must not bring back the mistake that the first restore undid."""
+    """[ACTOR-128] A second restore stops where the first did, if the restored cluster has archived nothing.
+
+    Losing the disk again must not bring back the mistake that the first restore undid.
+    """
     take_over_by_restore(first, 9)
     assert restored(first)[0] == first.items_at(9)
     assert restored(first, *until(15_500))[0] == first.items_at(15)

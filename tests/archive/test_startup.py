@@ -1,4 +1,4 @@
-"""A new or restored cluster does not start beside an archive that it could not own."""
+"""A new or restored cluster refuses to start if its archive holds the backups of another cluster."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ def restore(directory: Path, *options: str) -> None:
 async def test_lost_disk_is_refused_with_a_command_that_restores_it(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:
-    """[ACTOR-130] [ACTOR-131] A staging copy sees the same error, so the warning precedes the command."""
+    """[ACTOR-130] [ACTOR-131] A node that lost its disk refuses to start empty.
+
+    Its error gives a restore command that works. A staging copy would get the same error, so a warning about
+    that comes before the command.
+    """
     directory = tmp_path / "my data"
     await add_note(directory)
     shutil.rmtree(directory)
@@ -54,7 +58,10 @@ async def test_lost_disk_is_refused_with_a_command_that_restores_it(
 
 
 async def test_directory_with_files_but_no_data_counts_as_new(bucket: FaultyBucket, tmp_path: Path) -> None:
-    """[ACTOR-130]"""
+    """[ACTOR-130] A directory with only a lock file or an empty log counts as a new cluster.
+
+    The node therefore refuses to start if the archive already holds backups.
+    """
     await add_note(tmp_path / "lost")
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "lock").touch()
@@ -67,7 +74,10 @@ async def test_directory_with_files_but_no_data_counts_as_new(bucket: FaultyBuck
 async def test_unreadable_archive_stops_only_a_new_cluster(
     outage: str, bucket: FaultyBucket, tmp_path: Path
 ) -> None:
-    """[ACTOR-130] A node that restarts and one that was restored have their data, and start."""
+    """[ACTOR-130] If the archive cannot be read, a node with an empty data directory refuses to start.
+
+    A restarted node and a restored node already have their data, so they do start.
+    """
     await add_note(tmp_path / "old")
     restore(tmp_path / "restored")
     if outage == "fails":
@@ -83,7 +93,11 @@ async def test_unreadable_archive_stops_only_a_new_cluster(
 async def test_restored_copy_refuses_only_its_first_start_on_the_archive(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:
-    """[ACTOR-130] A refusal does not count as a start, and changes nothing in the archive."""
+    """[ACTOR-130] A node restored without `--take-over` refuses to use the archive on its first start.
+
+    It can start without the archive, and after that also with it. Refused attempts do not count as a start, and
+    change nothing in the archive.
+    """
     await add_note(tmp_path / "production")
     stored = dict(bucket.objects)
     restore(tmp_path / "copy")
@@ -114,7 +128,10 @@ async def test_empty_members_stay_unready_until_the_archive_is_empty(
 async def test_empty_member_joins_while_the_archive_is_down(
     cluster: Cluster, bucket: FaultyBucket, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-130] It is not told to restore, since the cluster is running."""
+    """[ACTOR-130] A member that lost its disk rejoins a running cluster even if the archive is unreachable.
+
+    It logs no refusal, because it gets its data from the other members.
+    """
     await cluster.start(3, setup_notes, archive=URL, replace_lost_disks=True)
     bucket.fail()
     await cluster.kill("n3")

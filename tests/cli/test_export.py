@@ -194,7 +194,10 @@ CASES = st.recursive(
 @given(st.lists(CASES, min_size=1, max_size=10))
 @example(SPECIAL_CASES)
 def test_every_value_is_exported_without_loss(cases: list[Case]) -> None:
-    """[ACTOR-123] Each case is in another actor, so the type of a column varies from row to row."""
+    """[ACTOR-123] Every kind of value can be read back exactly from the exported SQLite file.
+
+    Each value is stored in a separate actor, so one column holds different types in different rows.
+    """
     cases = [*cases, (math.nan, "NaN")]  # so that every column has an exact column
     actors: Actors = {
         f"box/{number:03}": {
@@ -264,7 +267,7 @@ def comparable(value: Any) -> Any:
 
 
 def literal(value: Any) -> object:
-    """Return a value as a reader of the manual would write it in a query, or None if that is impossible."""
+    """Return a value as a user would write it in an SQL query on an export, or None if that is impossible."""
     match value:
         case datetime() if value.tzinfo is not None:
             is_in_range = date.min.year < value.year < date.max.year
@@ -288,7 +291,10 @@ def literal(value: Any) -> object:
 @example([timedelta(seconds=100), timedelta(seconds=20)])
 @example(EXTREME_TIMES)
 def test_filters_orders_and_joins_agree_with_python(values: list[Any]) -> None:
-    """[ACTOR-123] Each value is an attribute, a row's key, and a field of a row's value."""
+    """[ACTOR-123] SQL comparisons, sorting and joins on exported values give the same results as in Python.
+
+    Each value is tested as an attribute, as a table row's key, and as a field of a row's value.
+    """
     actors: Actors = {
         f"box/{number}": {
             "alone": CODEC.encode(value),
@@ -347,7 +353,11 @@ def test_filters_orders_and_joins_agree_with_python(values: list[Any]) -> None:
 def test_the_command_names_each_column_that_is_inexact_or_mixed(
     values: list[Any], expected: list[Any], notice: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-123] An attribute already has the name that the exact column would get."""
+    """[ACTOR-123] `casty export` prints a notice for each column that has approximate values or mixed types.
+
+    The exact values go in an extra column, here `total_exact_2`, because an attribute is already named
+    `total_exact`.
+    """
     actors: Actors = {
         f"box/{number}": {"total": CODEC.encode(value), "total_exact": pack(1)}
         for number, value in enumerate(values)
@@ -387,7 +397,10 @@ def test_large_and_deep_values_are_complete(tmp_path: Path) -> None:
 
 
 def exported_actors(folder: Path) -> Actors:
-    """Read an export back through its catalog. The values must be native, and not None."""
+    """Return the actors in the SQLite file `db` in `folder`, located through its `_attributes` table.
+
+    This only works for values that SQLite stores natively, other than None.
+    """
 
     def quoted(name: str) -> str:
         return '"' + name.replace('"', '""') + '"'
@@ -408,7 +421,10 @@ def exported_actors(folder: Path) -> Actors:
 
 
 def test_odd_names_lose_nothing(tmp_path: Path) -> None:
-    """[ACTOR-123] Every name is an actor type, and an attribute that is a value or a table in each type."""
+    """[ACTOR-123] Names that collide or need quoting in SQLite are exported without losing data.
+
+    The test uses such names for actor types, for plain attributes and for table attributes.
+    """
     names = ["a", "A", "a_2", "a.a", "sqlite", "SQLITE", "sqlite_master", "_key", "_KEY", "_attributes"]
     names += ['"); DROP TABLE a; --', "rowid", "é", "É"]
     attributes = [*names[:3], *names[7:], "nul\0", "nul\\x00", "a by actor"]
@@ -577,7 +593,10 @@ def test_an_interrupted_export_leaves_nothing(
 
 @pytest.mark.parametrize("name", ["db", "db-journal", "db-wal"])
 def test_a_name_that_is_taken_is_refused(name: str, tmp_path: Path) -> None:
-    """[ACTOR-123] Even a dangling symbolic link counts, and so does the journal of an earlier database."""
+    """[ACTOR-123] `casty export` refuses an output path that already exists, even as a dangling symbolic link.
+
+    It also refuses if an earlier database has left its journal file there.
+    """
     write_backup(tmp_path, ONE_CART)
     if sys.platform == "win32":  # a symbolic link needs a privilege
         (tmp_path / name).touch()

@@ -41,7 +41,10 @@ def typos(name: str) -> Iterator[str]:
 @pytest.mark.extended
 @pytest.mark.parametrize("setting", CRITICAL)
 def test_every_typo_of_a_critical_setting_is_recognized(setting: str) -> None:
-    """The three TLS files may be taken for each other, because they must be set together."""
+    """Every one-letter typo of a critical setting is recognized as a misspelling of that setting.
+
+    A typo of one TLS file setting may be attributed to another, because all three must be set together.
+    """
     expected = TLS if setting in TLS else {setting}
     assert [typo for typo in typos(setting) if intended_setting(typo, FILE_KEYS) not in expected] == []
 
@@ -123,7 +126,10 @@ def test_a_command_ignores_near_misses_of_settings_that_it_does_not_read(tmp_pat
 
 
 def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> None:
-    """[LAUNCH-1] A service's `CASTY_PORT` is not a setting, so it does not override the file either."""
+    """[LAUNCH-1] Names set by Kubernetes, the conformance suite or our tools are not reported as typos.
+
+    The `CASTY_PORT` that Kubernetes sets for a service does not override the configured port either.
+    """
     environment = {"CASTY_PYTHON": "python3.13", "CASTY_TEST_SEEDS": "6", "CF_ARCHIVE_OF_A_LATER_SUITE": "1"}
     for service in ("CASTY", "CASTY_ARCHIVE", "CASTY_TLS"):
         environment |= {

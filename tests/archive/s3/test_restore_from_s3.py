@@ -17,7 +17,11 @@ pytestmark = [pytest.mark.real_time, pytest.mark.slow]
 def test_a_restore_from_s3_is_exact_or_refuses(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128] A backup that the server does not have is reported like one that a directory lacks."""
+    """[ACTOR-128] A restore from S3 yields exactly the archived state, or refuses.
+
+    A backup that is missing on the server is reported in the same way as one that is missing in an archive
+    directory.
+    """
     history = History(tmp_path / "archive")
     for index in range(2, 21):
         history.change(1000 * index)

@@ -34,7 +34,7 @@ def short_intervals(settings: Archive | None) -> Generator[None]:
 
 
 def settings_of(world: World) -> Archive:
-    """Return the settings of the seed's archive."""
+    """Return the archive settings that were chosen for this simulation run."""
     assert world.plan.archive is not None, "only seeds with an archive have these events"
     return world.plan.archive
 
@@ -198,7 +198,7 @@ def clean_stop(world: World) -> None:
 
 
 def _require_chain_after(world: World, time: float) -> None:
-    """Require that the owner soon completes a chain that is dated after `time`, in Unix seconds."""
+    """Require that the archive's owner soon completes a chain dated after `time` (Unix seconds)."""
 
     def has_new_chain() -> bool:
         return any(stored.chain.time > 1000 * time for stored in world.archive.owner_chains())
@@ -239,7 +239,10 @@ def passing_days(world: World) -> None:
 
 
 def _run_with_wrong_clock(world: World) -> None:
-    """Set the leader's clock a year ahead for a while. The majority knows better, so nothing may expire."""
+    """Set the leader's clock a year ahead for three seconds, then correct it.
+
+    The other members have the right time, so no archived backup may expire as a result.
+    """
     health.become_healthy(world)
     world.healthy_since = math.inf
     if world.plan.size > 1 and (leader := world.leader) is not None:

@@ -34,7 +34,7 @@ ONLY_COMMITTED = "only committed entries are archived"
 
 
 class Origin(NamedTuple):
-    """The point in the archive from which an owner was restored."""
+    """The point in the archive from which a cluster was restored before it took the archive over."""
 
     timeline: ExpectedTimeline
     last: int
@@ -59,7 +59,7 @@ class ExpectedTimeline:
 
 @dataclass
 class StoredChain:
-    """A complete chain, and the part of a history that it holds."""
+    """A fully uploaded chain (a backup and its log segments), and the log indexes that it covers."""
 
     chain: chains.Chain
     timeline: ExpectedTimeline
@@ -75,7 +75,7 @@ class StoredChain:
 
 
 class ArchiveModel:
-    """The bucket, the histories of the clusters that write to it, and what it holds of each."""
+    """A model of the archive: its bucket, each writing cluster's log, and what is stored of it."""
 
     def __init__(self, world: World) -> None:
         self.storage = ObjectStorage(world.clock, world.plan.seed, world.counts)
@@ -98,7 +98,7 @@ class ArchiveModel:
 
     @property
     def timeline(self) -> ExpectedTimeline:
-        """The current timeline."""
+        """The period of ownership that began with the latest take-over of the archive, or with its creation."""
         return self.timelines[-1]
 
     def new_history(self, snapshot_data: bytes) -> CommittedHistory:
@@ -125,11 +125,11 @@ class ArchiveModel:
         return [stored for _, stored in sorted(self.chains.items()) if stored.timeline is timeline]
 
     def owner_chains(self) -> list[StoredChain]:
-        """Return the complete chains of the current timeline that hold its owner's history, oldest first."""
+        """Return the complete chains that the archive's owner has written since its take-over, oldest first."""
         return [stored for stored in self.chains_in(self.timeline) if stored.is_prefix_of(self.timeline.owner)]
 
     def archived_index(self) -> int:
-        """Return the last index in the owner's chains, or -1 if it has none."""
+        """Return the last log index that the archive's current owner has archived, or -1 if it has no chain."""
         return max((stored.last for stored in self.owner_chains()), default=-1)
 
     def must_keep(self, stored: StoredChain) -> bool:

@@ -53,7 +53,10 @@ def _require_advice(world: World) -> OwnerId:
 
 
 def _repair(world: World) -> None:
-    """Run the command in production's error, and require that archiving resumes without a restart."""
+    """Run the `--take-over` command that the production cluster's error recommends.
+
+    Require that archiving then resumes without a restart.
+    """
     world.archive.take_over(_require_advice(world))
     require_archived(world)
     world.wait_until(
@@ -63,7 +66,7 @@ def _repair(world: World) -> None:
 
 
 def archive_restore(world: World) -> None:
-    """Lose all disks, and restore a new cluster from the archive that takes it over."""
+    """Destroy all members' disks, and restore a new cluster from the archive with `--take-over`."""
     require_archived(world)
     world.wait(world.rng.uniform(1, 2 * settings_of(world).segment_seconds))
     new_clusters.lose_all_members(world)
@@ -121,7 +124,10 @@ def copied_directory(world: World) -> None:
 
 
 def cloned_volumes(world: World) -> None:
-    """Run a clone of the members' volumes beside production. One of the two must record a conflict."""
+    """Run a second cluster on clones of the members' disks, with the same archive as production.
+
+    One of the two clusters must record in the archive that their logs conflict.
+    """
     model = world.archive
     require_archived(world)
     health.require_service(world)  # so that the chain ends with entries that no erasure has compacted
@@ -151,7 +157,10 @@ def cloned_volumes(world: World) -> None:
 
 
 def _pass_days_in_conflict(world: World) -> None:
-    """Let more days pass than the archive keeps. Either cluster may begin chains, but none may expire."""
+    """Let more days pass than the retention period, while two clusters are in conflict over the archive.
+
+    Either cluster may start new chains, but no chain may be deleted.
+    """
     world.loses_sessions_until = math.inf
     for _ in range(settings_of(world).days + 1):
         world.skip_time(DAY_SECONDS + 60)
@@ -160,10 +169,10 @@ def _pass_days_in_conflict(world: World) -> None:
 
 
 def mistaken_takeover(world: World) -> None:
-    """Let a staging cluster take over the archive while production runs, perhaps for longer than it keeps.
+    """Let a staging cluster take over the archive by mistake, perhaps for longer than the retention period.
 
-    Production must go on serving and keep its last backup. After the repair, staging is the old owner that
-    is still running.
+    Production must keep serving, and its last backup must survive. Once production has taken the archive back,
+    the staging cluster must report that it can no longer archive.
     """
     model = world.archive
     require_archived(world)
@@ -202,7 +211,10 @@ def _require_refused_rehearsal(world: World) -> None:
 
 
 def racing_takeovers(world: World) -> None:
-    """Run two restores with `--take-over` at once while production runs. Neither cluster ever starts."""
+    """Race two restores with `--take-over` while production runs, and require that one of them fails.
+
+    No node is started on the restored data, and production then takes the archive back.
+    """
     model = world.archive
     require_archived(world)
     disturb_bucket(world)

@@ -1,4 +1,7 @@
-"""Restores from the archive, each of which must refuse or produce the right prefix of its owner's history."""
+"""Simulated restores from the archive.
+
+Each must refuse, or produce exactly the state that the archived cluster had at the requested point.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +83,10 @@ def require_latest_state(world: World) -> None:
 
 
 def require_no_stale_state(world: World, time: int, last: int) -> None:
-    """Require that a restore to a true time refuses, or includes index `last`, which was committed by then."""
+    """Require that a restore to `time` either refuses, or includes the log entry at index `last`.
+
+    That entry was committed by `time` according to the real clock, whatever the members' clocks said.
+    """
     try:
         restored = _restore(world.spare, world.archive.storage.contents, Target(until=time))
     except UnusableStorageError:
@@ -91,7 +97,10 @@ def require_no_stale_state(world: World, time: int, last: int) -> None:
 
 
 def choose_recent_target(world: World) -> Target:
-    """Return a target that the owner's chains cover: a recent time, an index, or their end."""
+    """Return a random restore target that the archive's current owner has archived.
+
+    The target is a recent time, a log index, or the latest state.
+    """
     newest = world.archive.owner_chains()[-1]
     candidates = [
         Target(until=round(1000 * (world.true_time - world.rng.uniform(1, 6)))),
@@ -121,7 +130,7 @@ def restore_new_cluster(
 
 
 class _InterruptedBucket(MemoryBucket):
-    """A view of a bucket that lets a rival act once, just before the first download or the first write."""
+    """A bucket wrapper that runs a competing action once, just before the first download or the first write."""
 
     def __init__(self, objects: dict[str, bytes], rival: Callable[[], None], *, at_download: bool) -> None:
         super().__init__(objects)
@@ -156,7 +165,10 @@ def require_lost_race(world: World, target: Target, rival: Callable[[], None]) -
 
 
 def _selected_timeline(world: World, target: Target) -> ExpectedTimeline:
-    """Return the timeline whose owner had the archive at the target. Before all chains, that is the first."""
+    """Return the period of archive ownership that contains the restore target.
+
+    A target that is earlier than every chain belongs to the first period.
+    """
     stored_chains = [stored for _, stored in sorted(world.archive.chains.items())]
     if target.until is not None:
         begun = [stored for stored in stored_chains if stored.chain.time <= target.until]

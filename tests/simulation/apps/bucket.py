@@ -50,7 +50,7 @@ class MemoryBucket:
 
 
 class Conditions(NamedTuple):
-    """How the service treats the requests that begin now."""
+    """The delays and failures that the simulated object storage applies to new requests."""
 
     max_seconds: float = 0.05
     """The longest time that a request, or its response, travels."""
@@ -73,7 +73,7 @@ HANGING = Conditions(hangs=True)
 
 
 class ObjectStorage:
-    """The service that all simulated processes share."""
+    """The simulated object storage service, which all simulated processes share."""
 
     def __init__(self, clock: Clock, seed: int, counts: Counter[str]) -> None:
         self.contents = MemoryBucket({})

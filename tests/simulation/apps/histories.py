@@ -99,7 +99,11 @@ class CommittedHistory:
         return times
 
     def has_undated_commands(self, time: int, after: int = 0) -> bool:
-        """Return whether a command beyond index `after` lies between the two changes that surround `time`."""
+        """Return whether a command without a timestamp makes a restore to `time` ambiguous.
+
+        That is so if a command for the apply callback, beyond index `after`, lies between the last timestamped
+        change up to `time` and the next one.
+        """
         last = self.index_at(time)
         start = max([after, *(index for index in self.change_times() if index <= last)])
         between = (entry for index, entry in self.entries.items() if start < index <= last)

@@ -46,7 +46,7 @@ def _wait_until_healthy(world: World) -> None:
 
 @contextlib.contextmanager
 def _only_graceful(world: World) -> Generator[None]:
-    """Require that no call which begins during the block fails, and that every room which stops saves."""
+    """Require that no call begun during the block fails, and that every room which stops saves its state."""
     _wait_until_healthy(world)
     world.rooms.graceful_since = world.clock.now
     yield
@@ -84,7 +84,7 @@ def _add_host(world: World, host: Host) -> None:
 
 
 def _running_room(world: World, hosts: list[Host]) -> tuple[str, Host]:
-    """Start a room with a new key on one of `hosts`, which nothing else calls. Return its key and machine."""
+    """Start a room actor with an unused key on one of `hosts`. Return its key and its machine."""
     if not set(hosts) & set(world.rooms.hosts):
         _add_host(world, hosts[0])
     deadline = world.clock.now + LIVENESS_SECONDS
@@ -193,9 +193,10 @@ def changing_hosts(world: World) -> None:
 
 
 def late_refusals(world: World) -> None:
-    """Delay the traffic between a caller and a leaving host, so that refusals arrive after the move.
+    """Delay the traffic between a caller and a leaving host, to test the order of calls (ACTOR-111).
 
-    The caller learns of the new owner first, and must still keep its later calls back (ACTOR-111).
+    The caller learns where a room has moved before the old host's refusals of its earlier calls arrive. Its
+    later calls must not overtake those.
     """
     _wait_until_healthy(world)
     _, host = _running_room(world, world.clients)
@@ -211,7 +212,10 @@ def late_refusals(world: World) -> None:
 
 
 def stuck_room(world: World) -> None:
-    """Move a room whose handler never ends. The ask behind it must reach the next instance (ACTOR-112)."""
+    """Shut down the host of a room that is stuck in a message handler (ACTOR-112).
+
+    An `ask` that waits in that room's mailbox must be answered by the room's next instance.
+    """
     _wait_until_healthy(world)
     key, host = _running_room(world, world.clients)
     caller = world.programs[_other_client(world, host)]

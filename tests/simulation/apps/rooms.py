@@ -172,7 +172,7 @@ class Room(Actor[Visit | Reminder]):
 
 
 class Rooms:
-    """The ground truth about all rooms, which reports a violation as soon as it happens."""
+    """The model of all `Room` actors' instances and calls, which reports a violation as soon as it happens."""
 
     def __init__(self, world: World) -> None:
         self.hosts: list[Host] = []
@@ -249,7 +249,7 @@ class Rooms:
             self._world.violate("graceful operations lose no save", str(instance))
 
     def record_crash(self, node: Node) -> None:
-        """Excuse the messages that a killed process may have had in a mailbox or in its buffer (ACTOR-114)."""
+        """Record a node's crash, which may lose its pending calls and those to its rooms (ACTOR-114)."""
         for instance in self.running_on(node.host):
             instance.ended_at = self._world.clock.now
         for call in self._pending:
@@ -258,7 +258,7 @@ class Rooms:
                 call.is_abandoned = True
 
     def record_restore(self, last_token: int, duration: float, *, restarts_tokens: bool) -> None:
-        """Record that a new cluster takes over, which knows nothing of the grants after `last_token`."""
+        """Record a restore from a backup that lacks the leases granted after `last_token`."""
         self._undone_above = last_token
         self._undone_until = self._world.clock.now + duration
         self._tokens_have_restarted = restarts_tokens
@@ -266,7 +266,7 @@ class Rooms:
             self._first_comparable = {key: len(instances) for key, instances in self.instances.items()}
 
     def _spans_restore(self, one: Instance, other: Instance) -> bool:
-        """Return whether one of two instances may still be running under a grant that a restore has undone."""
+        """Return whether two instances of a room may overlap, because a recent restore lost a lease."""
         is_recent = self._world.clock.now < self._undone_until
         is_undone = min(one.lease.token, other.lease.token) > self._undone_above
         return is_recent and is_undone and one.node is not other.node
@@ -336,7 +336,10 @@ class Rooms:
             self._world.violate("graceful moves and stops fail no call", f"{call}: {failure}")
 
     def without_outcome(self, count: int) -> list[Call]:
-        """Return those of the first `count` calls that were neither handled, nor reported, nor excused."""
+        """Return the calls, among the first `count`, that still have no outcome.
+
+        A call has an outcome once it has been handled, has failed, or may have been lost in a crash.
+        """
         self._pending = [
             call for call in self._pending if not (call.handler or call.failure or call.is_abandoned)
         ]

@@ -68,7 +68,10 @@ class Sweep(Job[None]):
 
 
 class Shelf(ReplicatedActor[Any]):
-    """An actor that stores its version's last color in the place that the message names."""
+    """An actor that stores the last member of its version's color enum, which other versions may lack.
+
+    The message says where to store it: in an attribute, a table row, a timer or a job.
+    """
 
     colors: ClassVar[type[Enum]] = Original
 
@@ -107,7 +110,7 @@ class Shelf(ReplicatedActor[Any]):
 
 
 class EditedShelf(Shelf):
-    """A version with other code and the same stored types as `Shelf`."""
+    """A variant of the `Shelf` actor whose code differs, but whose stored types are the same."""
 
 
 class RedShelf(Shelf):
@@ -124,7 +127,11 @@ class UniversalShelf(Shelf):
 
 @dataclass(frozen=True)
 class Version:
-    """A version of the application. A dynamic one has no application fingerprint."""
+    """A version of the simulated application.
+
+    With `is_dynamic`, its actor class is created at run time, so Casty cannot compute a fingerprint of its
+    code.
+    """
 
     actor: type[Shelf]
     is_dynamic: bool = False

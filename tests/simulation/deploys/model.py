@@ -19,7 +19,10 @@ CONNECT_SECONDS: Final = 2.0
 
 
 class Record(NamedTuple):
-    """A committed record that contains a color. Each belongs to an actor of its own."""
+    """A stored value that contains a member of the color enum, which some versions cannot read.
+
+    Each record is in a separate actor.
+    """
 
     address: str
     place: str
@@ -118,7 +121,7 @@ class Model:
         return directory.reported.issuperset(self.unreadable(member.version))
 
     def _has_peer(self, member: Member) -> bool:
-        """Return whether a member can compare itself with a peer that is ready, or runs another version."""
+        """Return whether a running member has been ready, or runs a version that is visibly not `member`'s."""
         for peer in self.running.values():
             # Two dynamic versions cannot tell that they differ.
             are_both_dynamic = peer.version.is_dynamic and member.version.is_dynamic
@@ -164,13 +167,16 @@ class Model:
             directory.reported.clear()
 
     def replace_disk(self, name: str) -> None:
-        """Forget a stopped member's directory, and its objections, because the cluster will remove it."""
+        """Record that a stopped member has an empty disk, and no longer keeps others from becoming ready."""
         self.directories[name] = Directory()
         for member in self.running.values():
             member.blockers = [(record, peer) for record, peer in member.blockers if peer.name != name]
 
     def release(self, gone: Record | Member, *, except_for: Container[str] = ()) -> None:
-        """Stop expecting a record or a peer to block any member, except those named in `except_for`."""
+        """Stop expecting `gone`, a record or a peer, to keep members from becoming ready.
+
+        The members named in `except_for` are left unchanged.
+        """
         for member in self.running.values():
             if member.name not in except_for:
                 member.blockers = [pair for pair in member.blockers if gone not in pair]
