@@ -52,9 +52,9 @@ class Run:
         Args:
             selected: The number of outcomes expected. A missing outcome is a harness error.
             strict: Whether a broken SHOULD rule fails the run.
-            expected_skips: The ids of the cases that the baseline lists under `[skip]`. Only these may be
-                INCOMPLETE.
-            forbids_skips: Whether `expected_skips` must also list the cases that are SKIP or UNSUPPORTED.
+            expected_skips: The ids of the cases that the baseline file lists under `[skip]`. Any other case
+                that could not complete its checks (INCOMPLETE) makes the run inconclusive.
+            forbids_skips: Whether a SKIP or UNSUPPORTED case outside `expected_skips` does so too.
         """
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:

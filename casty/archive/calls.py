@@ -1,4 +1,4 @@
-"""Runs a bucket's blocking calls in threads, and gives up on those that hang."""
+"""Runs blocking calls to the archive's storage in threads, and times out those that hang."""
 
 from __future__ import annotations
 

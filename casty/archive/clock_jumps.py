@@ -1,11 +1,12 @@
-"""Finds the times to which a restore would be wrong, because the cluster's clock was ahead (ACTOR-128).
+"""Records forward jumps of the cluster's clock, which make a point-in-time restore unreliable (ACTOR-128).
 
-The store's time never goes backward. After the members' clocks have jumped ahead and been corrected, changes
-are dated too late until real time has caught up, so a restore to a real time would silently leave them out.
+The cluster's time never goes backward. If the members' clocks jump ahead and are then corrected, changes get
+timestamps in the future until real time has caught up. A restore to a time in that period would silently leave
+them out.
 
-In the log, a jump looks exactly like an idle period. A leader that is ahead therefore adds an empty object
-`clock-REAL-CLUSTER` to its chain, whose name holds both times. It expires with the chain, and Casty 0.5
-ignores it. All times are Unix milliseconds.
+In the log, a jump looks exactly like an idle period. A leader that notices one therefore stores an empty object
+named `clock-REAL-CLUSTER` beside the current backup, where REAL is the real time and CLUSTER is the cluster's,
+in Unix milliseconds. The object expires with that backup, and Casty 0.5 ignores it.
 """
 
 from __future__ import annotations
@@ -51,9 +52,8 @@ class ClockReading(NamedTuple):
     def casts_doubt_on(self, until: int, next_change: int) -> bool:
         """Return whether this clock jump could make a restore to the time `until` omit an earlier change.
 
-        `next_change` is the timestamp of the first change that the restore leaves out.
-
-        A change that is dated before this reading agrees with the clocks of its time.
+        `next_change` is the timestamp of the first change that the restore leaves out. A timestamp from before
+        this reading is trusted, because it agreed with the members' clocks when the change was made.
         """
         return next_change > self.real_time and self.lead_at(until) > 0
 

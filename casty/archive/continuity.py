@@ -1,9 +1,9 @@
-"""What a leader concludes from comparing the archive's newest chain with its log (ACTOR-126). Pure.
+"""Decides whether a clone of this cluster has written to its archive (ACTOR-126). Does no I/O.
 
-The clone of a volume has the same cluster id and directory ids as its original. Only its entries differ.
-
-A *head* is the newest complete chain of one of the cluster's lineages in the current timeline. There is at most
-one, unless Casty 0.5 has forked.
+A cluster that runs on cloned disks has the same ids as the original, and only its log entries differ. The
+leader therefore compares its log with the *head*: the cluster's newest complete backup chain under the
+archive's current owner. There are several heads only if Casty 0.5 has archived diverged copies of the cluster
+side by side, each under its own label (*lineage*).
 """
 
 from __future__ import annotations

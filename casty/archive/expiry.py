@@ -1,4 +1,4 @@
-"""Removes expired chains and records from an archive, by the rules in `casty.archive.retention` (ACTOR-127)."""
+"""Deletes expired backups and ownership records from an archive, as `retention` decides (ACTOR-127)."""
 
 from __future__ import annotations
 
@@ -37,12 +37,15 @@ class Expiry:
         self._folders = ChainFolders(bucket, calls, LimitedLogger(logger, node.log_limiter))
 
     async def run(self, current: Chain, now: int, clean_index: Index | None) -> None:
-        """Delete the expired backup chains and ownership records from the archive, and update `is_erasing`.
+        """Delete the expired backup chains and ownership records from the archive.
+
+        This also sets `is_erasing`, which says whether the newest backups still hold data that was erased.
 
         Args:
-            current: The complete chain that the leader extends.
+            current: The chain to which the leader is adding log entries. Its backup must be stored.
             now: The cluster's time, in Unix milliseconds.
-            clean_index: The first log index without the data of the last erasure, if there has been one.
+            clean_index: The log index from which backups no longer contain erased data, or None if nothing was
+                ever erased.
         """
         listing = await self._calls.run(self._records.list_archive)
         if not retention.may_expire(listing, current):

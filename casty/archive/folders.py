@@ -1,4 +1,4 @@
-"""Looks into the folders of an archive's chains for a member, and logs the damage that it finds."""
+"""Lists the folders that hold an archive's backups, checks their backup files, and logs any damage."""
 
 from __future__ import annotations
 

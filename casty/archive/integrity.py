@@ -1,8 +1,9 @@
-"""Checks in the background that the chain which a leader extends has all its log segments (ACTOR-125).
+"""Checks in the background that no part of the archived log after the current backup is missing (ACTOR-125).
 
-Writing a segment succeeds even if an earlier one is gone, and no restore could then reach it. A segment's name
-has only its first index, so finding a gap takes the last index too. A process knows it for the segments that
-it wrote, and reads each of the others once. After that, a check costs one listing.
+The log is archived as a series of objects, called *segments*. Uploading one succeeds even if an earlier one is
+gone, but a restore cannot get past the gap. A segment's name has only its first index, so finding a gap also
+requires its last index. A process remembers that for the segments that it wrote, and downloads each of the
+others once. After that, a check only lists the folder.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class ChainChecker:
         return None
 
     async def check(self, position: Position) -> None:
-        """Check that a chain's segments lead from its backup to `position` without a gap.
+        """Check that the archived log has no gap between a chain's backup and its end, `position`.
 
         Raises:
             UnusableStorageError: A segment is missing or damaged.

@@ -1,6 +1,7 @@
-"""Checks that a member may write to its archive, and tells the operator what to do if it may not (ACTOR-126).
+"""Checks that a member may write to its backup archive, and advises the operator if it may not (ACTOR-126).
 
-The rules are in `timelines` and `continuity`. A refusal stops only archiving, never the cluster.
+Only one cluster owns an archive, by the rules in the modules `timelines` and `continuity`. A member that may
+not write stops uploading backups, but keeps serving requests.
 """
 
 from __future__ import annotations
@@ -69,9 +70,10 @@ class Ownership:
         return _NO_DIRECTORY if directory is None else f"{directory_id(directory, self._disk):x}"
 
     async def verify(self) -> Listing:
-        """List the archive, and check that this member may write to it.
+        """List the archive, check that this member may write to it, and return the listing.
 
-        The first call in a timeline records the member's directory id.
+        The first call under each owner also records in the archive which data directory this member uses, so
+        that a copy of that directory can be recognized later.
 
         Raises:
             NotOwnerError: Another cluster owns the archive, or the data directory is a copy.
@@ -115,17 +117,20 @@ class Ownership:
             )
 
     async def require_continuity(self, listing: Listing, verdicts: Verdicts, term: Term) -> None:
-        """Check that the newest backup chain continues this leader's log, and not that of a cloned cluster.
+        """Check that the archive's newest backups come from this cluster, and not from a clone of it.
+
+        A clone has the same cluster id, but different log entries. If this method finds one, it records the
+        conflict in the archive, for an operator to resolve.
 
         Args:
-            listing: A result of `verify`.
-            verdicts: The verdicts on the cluster's heads in that listing.
-            term: The term in which this member was already leading when it requested the listing.
+            listing: The archive's contents, as returned by `verify`.
+            verdicts: Whether the cluster's newest complete backup chains match this leader's log.
+            term: The Raft term in which this member was already leading when it listed the archive.
 
         Raises:
-            NotOwnerError: The leader has found a conflict, or one is recorded and its log does not continue
-                the newest chain.
-            NotExecutedError: This member no longer leads in `term`.
+            NotOwnerError: A clone has written to the archive. If that was recorded earlier, a leader whose log
+                matches the newest chain is exempt.
+            NotExecutedError: This member is no longer the leader of `term`.
         """
         if term != self._term:
             self._term = term
@@ -141,9 +146,10 @@ class Ownership:
             raise self._refusal(_CONFLICT)
 
     async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
-        """Report a conflict, because `chain` in the archive has entries that differ from this leader's log.
+        """Handle a backup chain whose log entries differ from this leader's, and so come from a cloned cluster.
 
-        This raises NotOwnerError, unless Casty 0.5 has already forked the archive.
+        This records the conflict and raises NotOwnerError. It does nothing if Casty 0.5 has already stored
+        diverged copies of the cluster in the archive, because all of those may keep writing.
         """
         if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
             await self._report_conflict(listing)
@@ -155,8 +161,8 @@ class Ownership:
     def choose_lineage(self, listing: Listing, verdicts: Verdicts) -> str:
         """Return the lineage to put in the names of this leader's backup chains, which is usually `main`.
 
-        Several lineages exist only if Casty 0.5 has forked the archive. `verdicts` says whether the newest
-        complete chain of each matches this leader's log.
+        A lineage is a label with which Casty 0.5 kept the backups of a cluster and of its clones apart.
+        `verdicts` says whether the newest complete chain of each lineage matches this leader's log.
         """
         lineage = continuity.choose_lineage(listing, self.member.cluster, verdicts, self._lineage)
         if lineage is None:

@@ -1,11 +1,11 @@
-"""Lists an archive, and reads and creates the records of its owners.
+"""Lists an archive, and reads and creates the records that say which cluster owns it.
 
-In their names, `N` is the number of a timeline:
+Each change of owner begins a new *timeline*. In the records' names, `N` is the number of the timeline:
 
-    owner-N/record          who owns the archive in timeline N, and when that began
-    conflict-N/mark         two histories with the owner's cluster id have met
+    owner-N/record          who owns the archive in timeline N, and since when
+    conflict-N/mark         both the owner and a clone of it have written to the archive
     outlived-N/mark         the owner was still running after it had been replaced
-    directories-N/STORAGE   the directory id of the member with that storage id
+    directories-N/STORAGE   which data directory the member with that storage id uses
 
 Each record is created only if its name is free, and never changes. Casty 0.5 ignores them all.
 """
@@ -74,10 +74,10 @@ class OwnerRecords:
         return replace(listing, stored=self._find_stored_histories(listing))
 
     def take_over(self, after: Timeline, owner: OwnerId, restored_from: RestorePoint | None = None) -> Timeline:
-        """Make a cluster the owner of the archive.
+        """Make a cluster the owner of the archive, which begins a new timeline (a period of ownership).
 
         Args:
-            after: The timeline that was current when the caller decided to take over.
+            after: The timeline of the owner that is being replaced.
             owner: The new owner.
             restored_from: The point from which the new owner was restored, if it comes from this archive.
 
@@ -85,7 +85,8 @@ class OwnerRecords:
             The new timeline.
 
         Raises:
-            UnusableStorageError: Another take-over has followed `after`, or a chain's time leaves no later one.
+            UnusableStorageError: Someone else has already replaced that owner, or a backup is dated so far in
+                the future that no timeline can begin after it.
         """
         listing = self.list_archive()
         if listing.current.number > after.number:

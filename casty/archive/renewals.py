@@ -1,8 +1,9 @@
-"""Tells writes from lease renewals, so that an idle application hardly uploads (ACTOR-124). Pure.
+"""Recognizes log entries that only renew leases, so that an idle cluster rarely uploads its log (ACTOR-124).
 
-A held lease is renewed every few seconds for as long as its holder runs. Each renewal is a log entry, but it
-changes only a counter that means nothing after a restore. So the archiver defers renewals until the next
-*write*, which is any other entry. It never omits them, because each batch applies only after its predecessor.
+A lease is renewed every few seconds for as long as its holder runs. Each renewal is a log entry, but it changes
+only a counter that means nothing after a restore. The archiver therefore delays uploading renewals until there
+is some other entry. It cannot omit them, because each batch of writes applies only on top of the previous one.
+This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Decides which chains and which records of owners leave an archive (ACTOR-127). Pure.
+"""Decides which backups and ownership records to delete from an archive (ACTOR-127). Does no I/O.
 
-A chain expires once enough newer ones have replaced it, whoever owned the archive when it was written. The
-exception is what may be the last backup of an earlier owner, because a take-over can be a mistake: such a
-chain is *kept* until an operator deletes it. `casty.archive.expiry` gathers the facts and removes the objects.
+A *chain*, which is a backup and the log after it, expires once enough newer ones exist, whichever cluster wrote
+it. The exception is the last backup of a cluster that used to own the archive. Replacing that owner may have
+been a mistake, so its chain is *kept* until an operator deletes it. `casty.archive.expiry` carries out these
+decisions.
 
 Times are Unix milliseconds, and `days` is the `archive_days` option.
 """
@@ -54,10 +55,10 @@ def expired_chains(
     The caller must still exclude those that `kept_chains` protects.
 
     Args:
-        listed: The chains up to the one that the leader extends, oldest first.
-        complete: Those of them that have a backup, intact or not.
-        needed: The result of `needed_chains`.
-        now: The cluster's time.
+        listed: The archive's chains, oldest first, up to the one that the leader is writing.
+        complete: The chains in `listed` whose backup file exists, even if it is damaged.
+        needed: The chains that the retention period requires, as returned by `needed_chains`.
+        now: The cluster's time, in Unix milliseconds.
     """
     if not needed:
         return []
@@ -77,9 +78,10 @@ def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chai
     They are sorted from oldest to newest.
 
     Args:
-        listing: The archive's timelines.
-        spans: The chains to consider, oldest first. It must have all or none of a timeline's chains with data.
-        usable: The archive's chains that have an intact backup, in any timeline.
+        listing: The archive's contents, including its past and present owners.
+        spans: The chains to consider, oldest first. For each owner, include all of its non-empty chains or none
+            of them.
+        usable: All chains in the archive that have an intact backup.
     """
     kept: list[Chain] = []
     for timeline in listing.timelines[:-1]:
@@ -103,9 +105,9 @@ def _is_continued(listing: Listing, complete: Sequence[Span], usable: Collection
     It has if it was restored from the earlier owner's last log entry, and has an intact backup of its own.
 
     Args:
-        listing: The archive's timelines.
-        complete: The timeline's complete chains, oldest first.
-        usable: The archive's chains that have an intact backup, in any timeline.
+        listing: The archive's contents, including its past and present owners.
+        complete: The earlier owner's chains that have a backup, oldest first.
+        usable: All chains in the archive that have an intact backup.
     """
     newest = complete[-1].chain
     timeline = listing.timeline_of(newest)

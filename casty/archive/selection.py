@@ -1,7 +1,8 @@
-"""Decides whose data a reader of an archive gets: that of the owner at the requested point (ACTOR-128).
+"""Decides which cluster's backups a restore uses, if the archive has had several owners (ACTOR-128).
 
-This module chooses a timeline, and `casty.archive.coverage` chooses among that timeline's chains. A timeline
-that may hold several histories is never read unless the operator says which of them to use.
+It uses those of the cluster that owned the archive at the requested time or index. `casty.archive.coverage`
+then chooses among that cluster's backups. If they may be mixed with another cluster's, the operator must say
+which backup to use.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ def select(listing: Listing, spans: Sequence[Span], target: Target) -> tuple[Spa
     """Choose the backup chain from which to restore the time or log index in `target`.
 
     Args:
-        listing: The archive's timelines.
+        listing: The archive's contents, including its past and present owners.
         spans: The chains that match `target.chain`, oldest first. There must be at least one.
         target: The requested state.
 
     Returns:
-        The chain, and the point at which to stop in it. This is `target`, unless the owner has no chain yet
-        and the point from which it was restored stands in.
+        The chain, and the point at which to stop replaying it, which is normally `target`. If the archive's
+        owner was itself restored and has no backup yet, this is the point from which it was restored.
 
     Raises:
         UnusableStorageError: The archive does not hold the target, or it is unclear whose data is wanted.

@@ -1,4 +1,4 @@
-"""Keeps a new cluster from starting beside an archive that it could not own (ACTOR-130).
+"""Stops a new cluster from starting if its backup archive already holds another cluster's data (ACTOR-130).
 
 A node whose disk was lost looks exactly like a new one, and would serve an empty application. Only the archive
 can tell them apart. So a cluster forms only if its archive is readable and empty, and a restored cluster starts
@@ -66,8 +66,8 @@ class StartupCheck:
         """Check that the archive allows a new or just restored member to start, before Raft's first step.
 
         Raises:
-            UnusableStorageError: As in `before_open`, or the node was just restored and another cluster owns
-                the archive.
+            UnusableStorageError: The node would form a new single-node cluster, but the archive is not known to
+                be empty. Or the node was just restored, and another cluster owns the archive.
         """
         raft = self._raft()
         if raft.membership_state is MembershipState.FRESH:

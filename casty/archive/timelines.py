@@ -1,8 +1,9 @@
-"""Who owns an archive, and who may write to it (ACTOR-126). Pure.
+"""Decides which cluster owns an archive, and which may write to it (ACTOR-126). Does no I/O.
 
-The first cluster to store data owns the archive, in timeline 0. Each take-over begins the next timeline. A
-chain belongs to a timeline by the time in its name, so Casty 0.5, which knows nothing of owners, can read and
-extend the same chains. Times are Unix milliseconds, and ids are in hexadecimal.
+A *timeline* is the period in which one cluster owns the archive. Timeline 0 belongs to the first cluster that
+stores data, and an operator begins the next one by handing the archive to another cluster. A backup is assigned
+to a timeline by the time in its name, so Casty 0.5, which knows nothing of owners, can still use the same
+files. Times are Unix milliseconds, and ids are in hexadecimal.
 """
 
 from __future__ import annotations
@@ -164,10 +165,10 @@ def may_write(listing: Listing, cluster: str) -> bool:
 
 
 def is_forked(listing: Listing, cluster: str) -> bool:
-    """Return whether Casty 0.5 has archived several diverged copies of `cluster` under the current owner.
+    """Return whether the archive holds diverged copies of `cluster` side by side, as Casty 0.5 allowed.
 
-    Until an operator chooses, each of them keeps archiving. Restores refuse anyway, and the copy may have been
-    upgraded before the original.
+    Only backups since the last change of owner count. All the copies keep archiving until an operator chooses
+    one, because stopping any of them could stop the backups of production.
     """
     return len(listing.lineages_of(cluster)) > 1
 
@@ -175,7 +176,8 @@ def is_forked(listing: Listing, cluster: str) -> bool:
 def outlived_timeline(listing: Listing, cluster: str) -> Timeline | None:
     """Return the last period in which `cluster` wrote to the archive before it was replaced as owner.
 
-    The caller marks that timeline as outlived. Return None if there is none, or it is marked already.
+    The caller then marks that period as *outlived*, which records that its owner kept running afterward. Return
+    None if there is no such period, or it is marked already.
     """
     for chain in reversed(listing.chains):
         timeline = listing.timeline_of(chain)

@@ -1,4 +1,4 @@
-"""The internal `$monitor` actor, which tells the dashboards of members what this node's actors are doing."""
+"""The built-in `$monitor` actor, which reports this node's message counts and failures to the dashboard."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps the quorum while a whole deployment stops, so that its distributed actors can still save."""
+"""Delays a voter's exit when all nodes stop at once, so that distributed actors have a quorum to save state."""
 
 from __future__ import annotations
 

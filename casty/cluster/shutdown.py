@@ -157,10 +157,11 @@ class Shutdown:
             self._registry.is_closed = True
 
     async def _notify_peers(self) -> None:
-        """Announce the shutdown (spec PEER-17). A host then waits for the calls that are on their way to it.
+        """Announce the shutdown to the peers (spec PEER-17).
 
-        A refused call can be sent again, but one that meets a closed connection has an unknown outcome. A
-        peer stops using its routes to this host when it reads the announcement, so no call follows its pong.
+        A host of distributed actors then waits until each peer has answered a ping, after which no more calls
+        from that peer are in flight. This lets it refuse those calls, so that they can be retried elsewhere. A
+        call that met a closed connection would have an unknown outcome.
         """
         parts = self._parts
         parts.cluster_events.leave()

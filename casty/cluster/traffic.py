@@ -1,4 +1,4 @@
-"""A node's traffic: the cumulative counters of its actors and commits (spec MONITOR-1)."""
+"""Reports how many messages, failures and commits a node has counted, for monitoring (spec MONITOR-1)."""
 
 from __future__ import annotations
 

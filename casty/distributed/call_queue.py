@@ -1,8 +1,8 @@
-"""Decides when a node may send a call to a shard, so that its calls stay in order (ACTOR-111). Pure.
+"""Keeps a node's calls to a shard in order while the shard moves between hosts (ACTOR-111). Does no I/O.
 
-Under one token, a shard is first open and then closed for good. The calls that its host refuses are therefore
-the last ones that were sent, and sending them again in their original order keeps the order for every key.
-This works only if the caller knows all of them, so a paused queue stays paused while any call is in flight.
+Once a host has closed a shard, it refuses every later call. The refused calls are therefore the last ones that
+were sent, and resending them to the new host in their original order preserves the order for every actor. This
+requires knowing all of them, so a paused queue does not resume while any call is in flight.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Opens, closes and releases a host's shards during one lease.
+"""Starts and stops the shards of distributed actors that a node hosts while it holds one lease.
 
-A shard is released only after its last actor has stopped, and the lease is released only after every actor has
-stopped or the lease has run out. Together with the table, this keeps two instances apart (ACTOR-109).
+The node gives a shard back only after the shard's last actor has stopped. It gives the lease back only after
+every actor has stopped or the lease has run out. This keeps an actor from running on two nodes at once
+(ACTOR-109).
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The web page's views of recent failures, which it collects from the members that have browsing on.
+"""Builds the dashboard's views of recent actor and job failures, by asking each member for its own.
 
-Nothing is cached, so an erasure or a restart of the member that recorded a failure leaves no copy elsewhere.
+Only members that allow browsing of application data record failures. Nothing is cached here, so a failure is
+gone once the member that recorded it erases it or restarts.
 """
 
 from __future__ import annotations

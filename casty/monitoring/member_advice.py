@@ -40,7 +40,8 @@ def member_alerts(report: Report, others: Iterator[str], options: str) -> Iterat
 
     Args:
         report: The status of the cluster.
-        others: The ids of running non-members. One is consumed whenever it is suggested as a replacement.
+        others: The ids of running nodes that are not members. An alert may suggest one as a replacement for a
+            failed member, and no node is suggested twice.
         options: The connection options to add to each suggested command.
     """
     affected = _members_by_problem(report)

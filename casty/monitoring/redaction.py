@@ -1,4 +1,4 @@
-"""Removes application data from a node's status, for an HTTP port on which browsing is off. Pure.
+"""Removes application data from a node's status, for an HTTP port that must not show such data.
 
 An error message can quote an actor's key or a stored value. So text is hidden unless its field is listed here,
 and a field that is added to the status later is hidden by default.

@@ -1,9 +1,9 @@
-"""Shares name collisions between nodes, so that messages and replies can follow moved classes (spec VALUE-11).
+"""Tells other nodes which classes have the same name in different modules (spec VALUE-11).
 
-A node that receives the unknown name `b:Created` and has only `a:Created` must decide whether the class has
-moved or is a different one. It cannot stop to ask, because it decodes each frame on arrival and in order. Nodes
-therefore advertise the collisions that they know in advance: after the handshake, and again before they send a
-name that adds a collision.
+A node that receives the unknown class `b:Created`, and has only `a:Created`, must decide whether the class has
+moved to another module or is a different one. It cannot stop to ask, because it decodes each frame on arrival
+and in order. Nodes therefore advertise the name collisions that they know in advance: after the handshake, and
+again before they send a name that adds a collision.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Predicts where the builds of an application's indexes would get stuck on a backup's actors (ACTOR-122)."""
+"""Tries an application's indexes on a backup, to find actors that would keep them from building (ACTOR-122)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The process under test and its simulated peers, which put all messages from the node into one queue."""
+"""The cluster for model-based tests: the real node under test, and the simulated peers around it.
+
+All messages that the node sends to these peers go into one queue.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ WORKLOADS: Final = {
 async def measure(
     baseline: str | None, options: Options, rounds: int, complain: Callable[[str], None]
 ) -> tuple[list[Figure], list[Figure]]:
-    """Measure every workload on Casty and its peers.
+    """Measure the CPU time of every workload on Casty's embedded mode, sqlite3 and SQLAlchemy.
 
     Args:
         baseline: The directory of another Casty checkout to compare with, if any.
@@ -45,8 +45,8 @@ async def measure(
         complain: Called with the reason if a system fails and is skipped.
 
     Returns:
-        The ratios to the peers, which are published, and the details that are only printed: Casty's own CPU
-        time, and the ratios to the baseline.
+        Two lists of figures. The first is for publication, and has the ratios of Casty to the other systems.
+        The second is only printed, and has Casty's own CPU time and its ratios to the baseline.
     """
     systems = [EMBEDDED, SQLITE, ORM]
     if baseline is not None:

@@ -1,7 +1,7 @@
-"""The `reads` group, which compares the CPU time of reads on the leader and on followers.
+"""The benchmark group `reads`, which compares the CPU time of reads on the leader and on followers.
 
-Each setting of `reads` has its own cluster, and the two are measured in alternating rounds. The group reports
-no throughput, because all members share one machine's cores.
+One cluster serves its clients' reads on the leader and another on followers, and the two are measured in
+alternating rounds. The group reports no throughput, because all members share one machine's cores.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LEADER_RATIO_MAX: Final = 0.3
 
 
 async def measure(options: Options, rounds: int, complain: Callable[[str], None]) -> list[Figure]:
-    """Measure every workload with both settings, and return the figures.
+    """Measure every workload with reads on the leader and with reads on followers, and return the figures.
 
     Args:
         options: The options for the worker processes.

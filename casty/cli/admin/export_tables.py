@@ -53,7 +53,7 @@ class Summary(NamedTuple):
 
 
 def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: OnProgress) -> Summary:
-    """Create and fill the tables of an export. The caller commits.
+    """Copy a store's actors and their table rows into new SQLite tables. The caller must commit.
 
     Args:
         data: The items of a verified store. Only the application's actors and their rows are read.

@@ -46,7 +46,10 @@ def path_for_replaced(path: Path, certificate: Certificate) -> Path:
 
 
 def keys_to_revoke(folder: Path, names: Iterable[str]) -> dict[str, str]:
-    """Map the hashes of the current and replaced keys of `names` to the names of their certificate files.
+    """Find the public keys to revoke for the certificates called `names` in `folder`.
+
+    The result maps the hash of each key to the name of its certificate file. It includes older keys that have
+    since been replaced.
 
     Raises:
         ValueError: The folder has no CA file, or no certificate for a name.

@@ -97,15 +97,16 @@ def unknown_keys(file: str, content: Mapping[str, object], names: Mapping[str, s
 
 
 def check(unknown: Sequence[UnknownName], read: Collection[str], given: Collection[str]) -> list[str]:
-    """Return the warnings about unknown names.
+    """Return a warning for each unknown setting name, or raise an error if ignoring one would be dangerous.
 
     Args:
         unknown: The unknown names in the environment and the configuration file.
-        read: The settings that the command reads. Near misses of other settings do not concern it.
+        read: The settings that the command uses. A misspelling of any other setting is never an error.
         given: The settings that have a value.
 
     Raises:
-        ValueError: A name is a near miss of a critical setting that has no value.
+        ValueError: A name looks like a misspelling of an archive, data directory or TLS setting that has no
+            value.
     """
     warnings: list[str] = []
     for name in unknown:
@@ -126,8 +127,8 @@ def check(unknown: Sequence[UnknownName], read: Collection[str], given: Collecti
 def intended_setting(name: str, names: Mapping[str, str]) -> str | None:
     """Return the setting that an unknown name was probably meant to be, or None.
 
-    That is the setting which the name misspells, or else the critical setting whose subject it mentions, as
-    `archive_url` and `ssl_cert` do.
+    This is the setting with a similar spelling. Failing that, it is the archive, data directory or TLS setting
+    that the name's words suggest: for example, `ssl_cert` suggests `tls_cert`.
 
     Args:
         name: The unknown name, without a prefix. Its case and its separators do not matter.

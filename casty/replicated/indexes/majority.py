@@ -25,16 +25,17 @@ class Voter(NamedTuple):
 
 
 def may_drop(keys: IndexKeys, state: IndexState, voters: Mapping[ServerId, Voter], quorum: Quorum) -> bool:
-    """Return whether the leader may drop a stored index that it does not declare.
+    """Return whether the leader may drop a stored index that its version of the application does not declare.
 
-    It may if a majority is ready without the index. It also may if it sees a majority, but no voter that could
-    maintain the index in its place. Either way, an index that a majority declares is never dropped.
+    If some voter still declares the index, a majority must be ready and run a version without it. If none does,
+    the leader only needs to have heard from a majority. Either way, an index that a majority declares is never
+    dropped.
 
     Args:
-        keys: The index.
-        state: Its stored state, which says whether it is unique.
-        voters: The voters whose current schemas the leader knows, including the leader itself.
-        quorum: The majority of the cluster's current configuration.
+        keys: Identifies the index.
+        state: The index's stored state, which says whether it is unique.
+        voters: The schema and readiness of each voter that has reported them, including the leader.
+        quorum: Decides which sets of voters are a majority.
     """
     ready_without: set[ServerId] = set()
     has_maintainer = False

@@ -61,16 +61,19 @@ def reconcile(
     may_drop: Callable[[IndexKeys, IndexState], bool],
     has_passed: bool,
 ) -> Reconciliation:
-    """Drop the stored indexes that the leader lacks, and create the missing ones, as far as it may.
+    """Return the writes that make the stored indexes match those that the leader's code declares.
+
+    Undeclared indexes are dropped if that is allowed. Missing ones are created only once no undeclared index
+    remains.
 
     Args:
-        data: The leader's pending state.
+        data: The leader's store, including its uncommitted writes.
         declared: The indexes that the leader declares.
         undeclared: The stored indexes of the leader's actor types that it does not declare.
         new_revision: Returns the revision for a write.
         may_drop: Returns whether the voters allow an index to be dropped.
-        has_passed: Whether the leader has passed its compatibility check. Until then, it leaves the indexes of
-            stored actors alone.
+        has_passed: Whether the leader has verified that it can read the stored data. Until then, it drops
+            nothing, and creates indexes only for types that have no actors yet.
     """
     result = Reconciliation(Writes(), [], [])
     if store_formats.active_in(data) < store_formats.INDEXES:

@@ -1,4 +1,4 @@
-"""The means by which the compatibility check keeps a leader from writing (spec CHECK-2). Pure."""
+"""`WriteHold`, which suspends a leader's writes while it checks that it can read the stored data (CHECK-2)."""
 
 from __future__ import annotations
 

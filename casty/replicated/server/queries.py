@@ -1,4 +1,4 @@
-"""Runs queries on this member, or forwards them to one that has another application version."""
+"""Runs read-only queries on this member, and forwards those that its application version cannot decode."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ class QueryRunner:
         self._forwarder = forwarder
 
     def run(self, frame: QueuedFrame, query: EncodedQuery, on_outcome: OutcomeCallback) -> Result | None:
-        """Run a query on this member, if possible.
+        """Run a query against this member's store, and return the result if it can be answered here.
 
         Args:
             frame: The frame that contained the query, which identifies the caller.
             query: The query to run.
-            on_outcome: Called only if None is returned, now or later, with another member's response or an
-                error.
+            on_outcome: Receives the answer instead if this method returns None. That is an error, or the
+                response of the member to which the query was forwarded.
 
         Returns:
-            The result, or None if this application version cannot run the query, or it reads an incomplete
-                index.
+            The result. It is None if this application version cannot decode the query or its data, or if the
+            query reads an index that is not completely built.
         """
         address, message, context = query
         view = View(self._store.data, self._clock.now())

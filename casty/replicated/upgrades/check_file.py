@@ -1,4 +1,7 @@
-"""The file `checked`, in which a data directory remembers the outcome of its compatibility check (ACTOR-96).
+"""The file `checked`, which remembers the last application version that could read a member's data (ACTOR-96).
+
+That result is a `CheckRecord`. The file also holds *crash markers*: numbers that identify the work that was
+running when a process died, so that the next process can avoid it.
 
 The file is memory-mapped. It starts with a header of 64-bit slots:
 
@@ -12,7 +15,7 @@ A new record never overlaps the current one, and slot 0 changes only after the r
 failure therefore leaves one of the two intact.
 
 Casty 0.5 uses the same header, but keeps the size and CRC of its own checkpoint in slot 0. It discards a record
-that it does not understand, so after a rollback the file never names a version that no longer ran last.
+that it does not understand, so a rollback leaves no outdated record behind.
 """
 
 from __future__ import annotations

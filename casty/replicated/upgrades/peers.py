@@ -1,4 +1,4 @@
-"""What a member knows about the versions of its peers, and the questions that it asks them (spec CHECK-1)."""
+"""Tracks which application versions the other members run, and asks them what they can read (spec CHECK-1)."""
 
 from __future__ import annotations
 

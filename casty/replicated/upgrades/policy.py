@@ -1,4 +1,8 @@
-"""What the compatibility check decodes, and whether a leader may write meanwhile (ACTOR-96). Pure."""
+"""Decides which stored records a new application version must prove that it can decode (ACTOR-96).
+
+That test is the *compatibility check*. This module also decides whether a leader may write before it has
+passed, and when to retry after a failure. It does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +38,16 @@ EVERYTHING: Final = Selection(changes=None)
 
 
 def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> Plan:
-    """Choose the records that a new version must decode before it writes, if no ready peer can lead.
+    """Choose the stored records that a newly deployed leader must decode before it accepts writes.
 
-    The whole application waits for this scan, so it is only a sample. An edited index method is the exception:
-    after one write with it, neither version would match all the entries of the index.
+    This applies if no other member is ready to lead. The whole application then waits, so only a sample is
+    decoded. The exception is an index whose method was edited, which is checked in full: after one write with
+    the new method, neither version would match all its entries.
 
     Args:
-        ours: The fingerprints of this version.
-        last_passed: Those of the last version that passed in the data directory, or None if unknown.
+        ours: The fingerprints (hashes) of this version's classes.
+        last_passed: The fingerprints of the last version that passed the compatibility check in this data
+            directory, or None if they are unknown.
     """
     if last_passed is None:
         return [Selection(None, SAMPLE_RECORDS)]
@@ -71,11 +77,12 @@ def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
 
 
 def plan_for_background(ours: Fingerprints, verified: Fingerprints | None) -> Plan:
-    """Choose the records that a member decodes after passing its compatibility check, to report failures.
+    """Choose the stored records that a ready member decodes in the background, to report unreadable ones.
 
     Args:
-        ours: The fingerprints of this version.
-        verified: Those of the previous version if that could read everything, and otherwise None.
+        ours: The fingerprints (hashes) of this application version's classes.
+        verified: The previous version's fingerprints, if it could read every record. Only the records of
+            classes that have changed since are then chosen. If this is None, all records are.
     """
     if verified is None:
         return [EVERYTHING]
@@ -89,17 +96,19 @@ def _nonempty(*selections: Selection) -> Plan:
 def write_hold(
     *, has_ready_voter: bool, is_only_member: bool, needs_sample: bool, sample_refusal: str
 ) -> WriteHold | None:
-    """Decide whether a leader that has not passed its compatibility check may write.
-
-    Return None if it may, and otherwise a hold that makes writes wait or fail.
+    """Decide whether a leader may write before it has verified that its version can read the stored data.
 
     Args:
-        has_ready_voter: Whether a voter that has passed can take over. The leader policy then transfers the
-            leadership to it within a few seconds (spec REQUEST-11).
-        is_only_member: Whether the cluster has no other member. The check then waits for nobody, so writes
-            can wait for all of it, and the first one can activate a store format.
-        needs_sample: Whether this version is new to the data directory, and has not passed a sample.
-        sample_refusal: Why the sample has failed; empty if it has not.
+        has_ready_voter: Whether another voter has passed that check. If so, writes wait for the few seconds
+            until it takes over as leader (spec REQUEST-11).
+        is_only_member: Whether the cluster has no other member. If so, writes wait for the whole check, which
+            depends on no other node, and the first write can then activate a store format.
+        needs_sample: Whether this version is new to the data directory, and has yet to decode a sample of the
+            records. If so, writes wait for that.
+        sample_refusal: The error with which to refuse writes because the sample failed, or an empty string.
+
+    Returns:
+        None if the leader may write, and otherwise a `WriteHold` that makes writes wait or fail.
     """
     if has_ready_voter:
         return WriteHold()

@@ -157,16 +157,18 @@ class Scan:
     def read_record(
         self, view: View, key: bytes, *, start: bytes | None = None, max_steps: int | None = None
     ) -> Generator[None, None, bytes | None]:
-        """Decode the record that `key` belongs to, if it still exists and is not known to be unreadable.
+        """Try to decode one stored record and its table rows, yielding between steps.
+
+        A record that no longer exists, or is already known to be unreadable, is skipped.
 
         Args:
             view: The store.
             key: The key of the record, or of one of its table rows.
-            start: The position from which to decode an actor's rows. Defaults to `key`.
-            max_steps: The number of steps after which to leave the remaining rows. None is no limit.
+            start: The store key at which to resume decoding an actor's rows. Defaults to `key`.
+            max_steps: The number of steps after which to stop early, or None for no limit.
 
         Returns:
-            The key of the first row that `max_steps` has left, or None if there is none.
+            The key of the next row to decode if it stopped early, and otherwise None.
         """
         yield
         scanner = self._scanner

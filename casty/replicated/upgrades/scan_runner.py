@@ -36,10 +36,10 @@ class ScanRunner:
         self._last_write_time = 0.0
 
     async def run(self, start: Callable[[View], Iterator[None]], *, is_background: bool = False) -> None:
-        """Run a scan to its end.
+        """Run a scan of the store to completion, in short turns between the member's other work.
 
         Args:
-            start: Returns the steps of the scan, given a view that follows the store.
+            start: Takes a live view of the store, and returns a generator that performs the scan step by step.
             is_background: Whether to throttle the scan while the member has traffic.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Descriptions of the application's functions, for fingerprints (ACTOR-96).
+"""Reduces an application's function to a normalized description, whose hash reveals edits (ACTOR-96).
 
 A function is described by its syntax tree, together with the functions, constants and imports of its file that
 it names, directly or through each other. Names are matched without regard to scope, so a description may

@@ -1,4 +1,4 @@
-"""Steps that request the votes with which servers form a new cluster."""
+"""Test steps that ask the node under test for its vote in the first election of a new cluster."""
 
 from __future__ import annotations
 

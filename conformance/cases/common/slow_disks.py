@@ -21,7 +21,7 @@ class Stopwatch:
         self._began = asyncio.get_running_loop().time()
 
     def expect_waited(self, what: str, received: Received | None = None, path: str = "") -> None:
-        """Require that enough time has passed for a delayed sync to complete.
+        """Require that a reply took long enough to have waited for a delayed disk sync.
 
         Args:
             what: The description of the reply for the failure message.

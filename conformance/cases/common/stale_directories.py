@@ -1,4 +1,4 @@
-"""Steps that control the boot ids and revisions by which a node detects a peer's stale data directory."""
+"""Test steps for stale data directories, which a node detects from the restart history in a peer's hello."""
 
 from __future__ import annotations
 

@@ -19,10 +19,10 @@ from conformance.outcome import ExpectationFailed
 async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     """The first leader announces the cluster id before it sends entry 1, on the same connection.
 
-    given: n1 is fresh, so its hellos to n2 and n3 have no cluster id
-    when: both elect it
+    given: n1 belongs to no cluster yet, so its hellos to n2 and n3 have no cluster id
+    when: n2 and n3 elect n1 as the first leader
     expect: on each connection, a PEER_LIST with the cluster id of entry 1 comes before the first AppendEntries
-    why: a server of another cluster would not know that the request is foreign and must be dropped
+    why: without the id, a server of another cluster could not tell that it must drop the request
     hint: announce the id on all connections as soon as you generate it, before sending anything else
     """
     scripted, _, _ = await start_and_connect_n1(env, eager=True)
@@ -37,9 +37,9 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
 async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     """A follower announces the cluster id of entry 1 on each connection before its first request there.
 
-    given: n1 is fresh. n2 and n3 have sent a hello. n1 can dial n2, but not n3
-    when: n2 forms the cluster and goes silent. n1 asks for pre-votes
-    expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
+    given: n1 belongs to no cluster yet. n2 and n3 have connected to it. n1 can dial n2, but not n3
+    when: n2 forms the cluster, which gives n1 the cluster id, and goes silent. n1 asks for pre-votes
+    expect: on each connection, n1 sends a PEER_LIST with the cluster id before its first pre-vote request
     why: an announcement on another connection may arrive after the request
     hint: requests may also go on a connection that the other node dialed (PEER-13)
     """
@@ -56,10 +56,10 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
 async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     """A node also announces its cluster id on connections that were mid-handshake when it learned the id.
 
-    given: n1 is fresh. It has dialed n3 and sent a hello, and n3 has not answered
+    given: n1 belongs to no cluster yet. It has dialed n3 and sent a hello, and n3 has not answered
     when: n2 forms the cluster and goes silent. Then n3 answers the hello. n1 asks for pre-votes
-    expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
-    why: the hello was sent before the id was known, and the handshake finished after it was announced
+    expect: on each connection, n1 sends a PEER_LIST with the cluster id before its first pre-vote request
+    why: n3 would otherwise miss the id, which n1 learned after its hello and announced before n3 answered
     hint: put the cluster id into the first PEER_LIST of each connection
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
@@ -94,13 +94,12 @@ async def connect_with_cluster_id(
 async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     """Of two unlisted processes with the same node id, a node prefers the one that has a cluster id.
 
-    given: n1 has voted in the formation (it is LOCKED), and later follows n2. In both states, a live process
-        without a cluster id uses a node id that n1 does not list
-    when: a process with a different storage id sends a hello with that node id and the cluster id. Finally
-        the listed n3 sends a hello without a cluster id, while a process with different storage and the
-        cluster id uses its node id
-    expect: each time, n1 accepts the new process and closes the connection of the earlier one
-    why: n1's configuration may be old, and the server with the cluster id may be the leader
+    given: a process without a cluster id is connected to n1, under a node id that is not in n1's member list.
+        This is tried once while the cluster is forming, and once while n1 follows n2
+    when: a second process, with other storage, connects under the same node id and announces the cluster id. In
+        a last round, such a process holds the node id n3, and the real member n3 connects without a cluster id
+    expect: in all three rounds, n1 accepts the later connection and closes the earlier one
+    why: n1's member list may be outdated, and the server with the cluster id may be the leader
     """
     scripted, n2, n3 = await start_n1(env)
 
@@ -127,11 +126,11 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
 async def cluster_id_does_not_evict_an_established_peer(env: CaseEnv) -> None:
     """A hello with the cluster id cannot evict a peer that is listed, announced it, or has the same storage.
 
-    given: n1 follows n2. n2 and n3 have announced no cluster id. n4 is not listed, and has announced it in a
-        PEER_LIST after its hello. All answer pings
-    when: three more processes send a hello with the cluster id: one with n2's storage id, and two as n3 and
-        n4 with different storage ids
-    expect: n1 refuses all three, and still answers n2, n3 and n4
+    given: n1 follows n2. The members n2 and n3 have announced no cluster id. n4 is not a member, but has
+        announced the cluster id in a PEER_LIST. All three are connected and answer pings
+    when: three duplicate processes send a hello with the cluster id: one as n2 with n2's storage id, and two as
+        n3 and n4 with new storage ids
+    expect: n1 refuses the duplicates, and still answers the original n2, n3 and n4
     why: a second process must not disconnect a server that matters at least as much to the cluster
     """
     scripted, n2, n3 = await follow_n2(env)

@@ -42,10 +42,10 @@ async def start_after_peer_exited(
 async def stale_directory_is_refused(env: CaseEnv) -> None:
     """A member whose boot list reveals a stale data directory is rejected, however high its revision.
 
-    given: n2 sent a hello with boot x and revision 100, and has exited
-    when: n2 sends a hello with revision 900 and boot y, which began with revision 52 after x; then with a boot
-        list that lacks x; then with a boot that began with revision 101 after x
-    expect: n1 closes the first two connections without a hello, and answers the third with a hello
+    given: n2 reached storage revision 100 in boot x (one run of its process), told n1 so, and has exited
+    when: n2 reconnects three times. First it has revision 900, but its list of boots shows that the boot after
+        x began at revision 52. Then its list lacks x. Finally, the boot after x began at revision 101
+    expect: n1 refuses the first two connections without sending a hello, and accepts the third
     why: a stale directory lacks the votes and entries that n2 acknowledged after the copy was made
     """
     x, y, w, z = random_boot_ids(env, 4)
@@ -64,10 +64,10 @@ async def stale_directory_is_refused(env: CaseEnv) -> None:
 async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
     """Without a boot list, a new boot must have a higher revision than the node announced before.
 
-    given: n2 sent a hello with revision 100, later announced revision 120 in its peer list, and has exited
-    when: n2 sends a hello with a new boot and revision 120; with another boot and 121; with a third boot
-        and no revision
-    expect: n1 closes the first connection without a hello, and answers the other two with a hello
+    given: n2 announced storage revision 100 in its hello and 120 in a later peer list, and has exited
+    when: n2 restarts three times, and its hellos do not list its earlier starts (boots). The first hello has
+        revision 120, the second 121, and the third no revision
+    expect: n1 refuses the first connection without sending a hello, and accepts the other two
     why: two processes on copies of one directory begin with the same revision
     """
     scripted = await env.scripted()
@@ -90,10 +90,10 @@ async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
 async def overflowed_boot_list_is_accepted(env: CaseEnv) -> None:
     """A member whose boot list has overflowed is accepted if its revision is higher.
 
-    given: n2 sent a hello with boot x and revision 100, and has exited
-    when: n2 sends a hello with boots_max later boots, so that x is no longer listed: with revision 100, and
-        then with revision 900
-    expect: n1 closes the first connection without a hello, and answers the second with a hello
+    given: n2 reached storage revision 100 in boot x (one run of its process), told n1 so, and has exited
+    when: n2 restarts so often that x drops out of the list of its last boots_max boots. It sends a hello with
+        revision 100, and then one with revision 900
+    expect: n1 refuses the first connection without sending a hello, and accepts the second
     why: otherwise a member that restarts often while others are away can never come back
     """
     scripted, n2 = await start_after_peer_exited(env, env.rng.randbytes(16), 100)
@@ -110,8 +110,8 @@ async def overflowed_boot_list_is_accepted(env: CaseEnv) -> None:
 async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) -> None:
     """A member with a stale data directory is rejected even while its previous connection is still open.
 
-    given: n2 is connected to n1 and has announced revision 100, but has stopped responding
-    when: n2 sends a hello with another boot and revision 52
+    given: n2 is connected to n1 and has announced storage revision 100, but has stopped responding
+    when: a new process of n2 connects, and its hello has the lower revision 52
     expect: n1 closes the new connection without a hello
     why: running machines are often rolled back to a VM snapshot, and their old connections still look alive
     """
@@ -129,10 +129,10 @@ async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) ->
 async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
     """A node with a stale data directory is still rejected after restarts have raised its revision.
 
-    given: n2 announced revision 100 with boot x. With boot y, on a stale data directory, it was refused
-    when: n2 sends a hello with revision 900 and boot z, whose boot list has y but not x; then one from a boot
-        on its current directory; then the first one again
-    expect: n1 closes the first connection without a hello, accepts the second, and refuses the third
+    given: n2 announced storage revision 100. It then started on an old copy of its directory, and n1 refused it
+    when: n2 keeps restarting on the copy, and connects with revision 900 and a list of starts that includes the
+        refused one. Then it connects from its real directory, and finally from the copy again
+    expect: n1 refuses the first and third connections without sending a hello, and accepts the second
     why: a supervisor restarts n2 every few seconds, and each start raises the revision
     """
     x, y, z = random_boot_ids(env, 3)
@@ -154,9 +154,10 @@ async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
 async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
     """A late hello of an earlier boot is refused, but later boots are accepted.
 
-    given: n2 sent a hello with boot x and revision 100, then with boot y and 110, and has exited
-    when: the hello of boot x arrives again; then n2 sends a hello with boot z and 120, after y and x
-    expect: n1 closes the first connection without a hello, and answers the second with a hello
+    given: n2 has run twice, as boot x with storage revision 100 and as boot y with 110. n1 has seen both
+    when: a delayed hello from boot x arrives. Then n2 starts again as boot z, with revision 120, and lists y
+        and x as its earlier boots
+    expect: n1 refuses the connection of x without sending a hello, and accepts that of z
     why: a hello can arrive late, even after its process has exited
     """
     w, x, y, z = random_boot_ids(env, 4)
@@ -174,10 +175,10 @@ async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
 async def new_revision_is_announced(env: CaseEnv) -> None:
     """A node announces a new revision soon after it has stored entries.
 
-    given: n1, a follower, has announced a revision
-    when: it stores entries
-    expect: a PEER_LIST with a higher revision
-    why: a copy made while the node ran can be detected only by what the node announced later
+    given: n1, a follower, has announced its storage revision, a counter in its data directory
+    when: it stores log entries
+    expect: it sends a PEER_LIST with a higher revision
+    why: peers can recognize an old copy of the directory only if they have heard of a later revision
     """
     scripted, n2, _ = await follow_n2(env)
     announced_revision = await highest_announced_revision(scripted)

@@ -74,9 +74,9 @@ async def entries_during_a_vote_sync_do_not_block_elections(env: CaseEnv) -> Non
     """A server campaigns when its leader goes silent, even if entries arrived while it was syncing its vote.
 
     given: n1, with an election timeout of 400 ms, follows n2, and takes an extra second per sync
-    when: n3 gets its vote in term 2, and sends an entry of term 2 before the vote is durable. Then the disk is
-        fast again, and all are silent
-    expect: PRE_VOTE_REQUEST in term 2
+    when: n1 votes for n3 in term 2, and n3 sends an entry of term 2 before that vote is durable. Then n1's disk
+        becomes fast again, and n2 and n3 go silent
+    expect: n1 starts an election with a PRE_VOTE_REQUEST in term 2
     why: if a later write masks the completion of an earlier one, n1 waits for its disk forever
     """
     scripted, (_, n3) = await start_eager_follower(env)

@@ -49,10 +49,11 @@ async def expect_foreign_requests_ignored(scripted: ScriptedCluster, *strangers:
 async def listed_server_joins_another_cluster(env: CaseEnv) -> None:
     """A member drops requests from a listed server once that server announces a different cluster id.
 
-    given: n1 follows n2 in term 1. Entry 2 names the newcomer n4, whose hello had no cluster id
-    when: n4 announces a different cluster id. It immediately asks for votes, and sends an entry and a
+    given: n1 follows n2 in term 1. Log entry 2 adds n4 to the cluster. n4's hello had no cluster id
+    when: n4 announces the id of another cluster, and immediately sends n1 vote requests, an entry and a
         snapshot, in term 5
-    expect: no vote and no success. n1 stays in term 1 with its log. It may close n4's connection
+    expect: n1 grants no vote and accepts nothing from n4. It stays in term 1 with its log, and may close n4's
+        connection
     why: equal indexes and terms say nothing about the logs of two clusters, so the logs would mix
     """
     scripted, n2, _ = await follow_n2(env)
@@ -68,12 +69,14 @@ async def listed_server_joins_another_cluster(env: CaseEnv) -> None:
 async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
     """A member remembers foreign cluster ids announced before it joined, and drops those servers' requests.
 
-    given: n1 is fresh. n3 has announced a cluster id in its hello, and n4 in a PEER_LIST
-    when: n2 sends the log of another cluster in term 1, with the newcomers n1, n3 and n4. Then n3 and n4 ask
-        for votes, and send an entry and a snapshot, in term 5
-    expect: no vote and no success. n1 stays in term 1 with its log. It may close the connections of n3 and n4
-    why: when the announcements came, n1 had no id to compare them with
-    hint: remember the announced id, and compare it for each request
+    given: n1 belongs to no cluster yet. n3 and n4 have announced that they belong to cluster B: n3 in its
+        hello, and n4 in a PEER_LIST
+    when: n2, which leads a different cluster A in term 1, sends n1 a log that adds n1, n3 and n4 to A. Then n3
+        and n4 each send n1 vote requests, an entry and a snapshot, in term 5
+    expect: n1 grants no vote and accepts nothing from n3 or n4. It stays in term 1 with A's log, and may close
+        their connections
+    why: n1 had no cluster id when n3 and n4 announced theirs, so it could not notice the mismatch then
+    hint: remember the id that each peer has announced, and compare it with your own for each request
     """
     scripted, n2, n3 = await start_n1(env)
     env.setup.end()

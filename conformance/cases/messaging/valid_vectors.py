@@ -23,10 +23,10 @@ from conformance.wire.value import Ref, pack
 async def echo_keeps_value_and_type(env: CaseEnv) -> None:
     """$echo replies with the same value and type, whatever msgpack format the value had.
 
-    given: n3 is a member
-    when: a client asks $echo with each value of the golden vectors, with 255 nested arrays, and with refs
-        to actors of n3, of its peer and of an unknown node
-    expect: the same value; UNKNOWN_TYPE for dataclasses and enums, because the node admits none
+    given: the node under test, n3, is a cluster member
+    when: a client sends its `$echo` actor each value in the recorded test frames (golden vectors), 255 nested
+        arrays, and refs to actors on n3, on its peer and on an unknown node
+    expect: each reply equals the value. Dataclasses and enums get UNKNOWN_TYPE, because the node knows none
     why: values must survive a round trip between languages: 1 is not 1.0, and a tuple is not a list
     """
     scripted, _ = await start_vector_cluster(env)

@@ -38,7 +38,7 @@ async def snapshot_replaces_the_log_atomically(env: CaseEnv) -> None:
     """After a power cut during InstallSnapshot, a server has either its old log or only the snapshot.
 
     given: n1 has acknowledged entries of term 1 up to index 8, and its system calls are traced. It installs a
-        snapshot up to (5, 2), which conflicts with that log. In a second run, the snapshot ends at (12, 2)
+        conflicting snapshot that ends at index 5 in term 2. In a second run, the snapshot ends at index 12
     when: n1 starts on each distinct state that a power cut during the installation could leave
     expect: it has the snapshot and no old entry after it. If it had not confirmed the snapshot yet, it may
         instead have its old entries

@@ -31,10 +31,11 @@ from conformance.wire.message import Entry, message
 async def announced_revisions_survive(env: CaseEnv) -> None:
     """A node remembers the revisions of its peers after `kill -9`.
 
-    given: n1 follows n2, which announced revision 100. n1 acknowledged entries after that, was killed and
+    given: n1 follows n2, which announced storage revision 100. n1 then acknowledged entries, was killed and
         restarted
-    when: n2 sends a hello with a new boot and revision 100; then with another boot and 101
-    expect: n1 closes the first connection without a hello, and answers the second with a hello
+    when: n2 restarts and sends a hello with revision 100 again, as an old copy of its directory would. Then it
+        restarts and sends one with revision 101
+    expect: n1 refuses the first connection without sending a hello, and accepts the second
     why: backups are often restored while the whole cluster is stopped
     """
     scripted = await env.scripted()
@@ -57,10 +58,10 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
 async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
     """A node still knows its own boots, and the revisions of its peers, after it has compacted a long log.
 
-    given: n2 announced revision 100 to n1, and has exited. n1 follows n3. In its second boot, it stored 21
-        MiB and compacted its log
-    when: it is killed and restarts twice. n2 sends a hello with a new boot and revision 100
-    expect: n1 lists its four boots, if it lists any, and closes n2's connection without a hello
+    given: n2 announced storage revision 100 to n1, and has exited. n1 follows n3. In its second run (boot), n1
+        stored 21 MiB and compacted its log
+    when: n1 is killed and restarted twice. Then n2 restarts, and sends a hello whose revision is still 100
+    expect: n1's own hello lists all four of its boots, if it lists any. n1 refuses n2's connection
     why: a log usually spans several files, and compaction deletes the oldest, which holds the earliest boot
         and revision records
     """
@@ -89,11 +90,11 @@ async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
 async def boot_list_keeps_the_maximum_length(env: CaseEnv) -> None:
     """After more than boots_max starts, a node lists exactly boots_max boots.
 
-    given: n1, a follower, has been started boots_max times
+    given: n1, a follower, has been started boots_max times, which is the most starts (boots) that a hello lists
     when: it starts once more
-    expect: a hello with boots_max boots, if it lists any
-    why: a shorter list counts as complete. A peer that remembers an older boot would refuse the node
-        forever
+    expect: its hello lists exactly boots_max boots, if it lists any
+    why: peers take a shorter list for the node's whole history. One that remembers an omitted boot would
+        conclude that the data directory is stale, and refuse the node forever
     """
     scripted, *peers = await follow_n2(env)
     for _ in range(BOOTS_MAX - 1):
@@ -121,10 +122,11 @@ def last_revision(hello: Received, boot: bytes) -> int | None:
 async def revision_increases_with_each_boot(env: CaseEnv) -> None:
     """A node starts with a higher revision than it ever announced, and a boot list consistent with that.
 
-    given: n1, a follower, announces revisions
-    when: three times, it stores an entry, is killed and restarts; then it is killed without a new entry
-    expect: each hello has a higher revision and the same storage id. Its boot list starts with the current
-        boot, and shows that the previous boot reached at least the announced revision
+    given: n1 is a follower. Its hellos carry its storage revision and the list of its starts (boots)
+    when: three times, n1 stores an entry, is killed and restarts. Then it is killed and restarts without having
+        stored one
+    expect: each hello has a higher revision and the same storage id. Its list begins with the current boot, and
+        shows that the previous boot reached at least the revision that it had announced
     why: peers reject a node that announces a lower revision, because its data directory appears stale
     """
     scripted, n2, _ = await follow_n2(env)

@@ -15,8 +15,8 @@ from conformance.outcome import ExpectationFailed
 async def all_nodes_apply_the_same_entries(env: CaseEnv) -> None:
     """All nodes apply all entries once and in order, so their states are equal at equal indexes.
 
-    given: three nodes run, and four clients add, append and count
-    when: the states are compared during the work, after a restart of each node, and at the end
+    given: three nodes run, and four clients keep sending them updates
+    when: the nodes' states are compared under load, after a restart of each node, and at the end
     expect: nodes that have applied the same entries have equal states
     why: otherwise the answer depends on the node that a client asks
     """
@@ -37,8 +37,8 @@ async def entries_are_sent_about_once(env: CaseEnv) -> None:
     """A leader sends each command to each follower about once.
 
     given: three nodes run
-    when: ten commands of 50,000 bytes are put, one at a time
-    expect: each follower gets less than twice these bytes
+    when: a client writes ten values of 50,000 bytes, one at a time
+    expect: the leader sends each follower less than twice their total size
     why: a leader that sends everything twice halves the capacity of the network
     """
     cluster = await env.cluster()
@@ -60,9 +60,9 @@ async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     """A follower that is far behind catches up through requests that respect the size limit.
 
     given: one of three nodes is down while clients put 1,000 commands of 4,000 bytes
-    when: it starts
-    expect: it gets all entries; no request with more than one entry has more than 1 MiB
-    why: one large request is refused, or delays the heartbeats after it
+    when: that node starts again
+    expect: it receives all entries, and no AppendEntries request with several entries exceeds 1 MiB
+    why: a single huge request would be refused, or would delay the heartbeats behind it
     """
     await _expect_catch_up(env, 1_000, 4_000)
 
@@ -72,8 +72,8 @@ async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     """A follower that is 50,000 entries behind catches up through requests that respect the size limit.
 
     given: one of three nodes is down while clients put 50,000 commands of 400 bytes
-    when: it starts
-    expect: it gets all entries; no request with more than one entry has more than 1 MiB
+    when: that node starts again
+    expect: it receives all entries, and no AppendEntries request with several entries exceeds 1 MiB
     why: the missing entries do not fit into one frame, and large requests delay the heartbeats behind them
     """
     await _expect_catch_up(env, 50_000, 400)

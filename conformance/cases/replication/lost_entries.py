@@ -28,10 +28,10 @@ async def expect_lost_log_detected(scripted: ScriptedCluster, peer: Peer) -> Non
 async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     """A member that lost entries which it had acknowledged to this leader is refused and not counted.
 
-    given: n1 is the leader. n2 acknowledged everything and came back with a new boot
-    when: n2 refuses the first AppendEntries, with a hint that its log is shorter. Then it sends a hello
-        again with the same boot, and a client sends a command. n3 is alive but acknowledges nothing new
-    expect: n1 closes the connection, with nothing but ERROR STALE_DATA, and does not answer the hello. The
+    given: n1 is the leader. n2 acknowledged all entries, and has restarted
+    when: n2 rejects the first AppendEntries, reporting a shorter log than it had acknowledged. Then it
+        reconnects without restarting, and a client sends a command. n3 is alive but acknowledges nothing new
+    expect: n1 closes n2's connection, sending at most ERROR STALE_DATA, and does not answer its next hello. The
         command is committed only when n3 has it
     why: n2's data directory is stale. Its vote could elect a leader that lacks the lost entries
     """
@@ -58,11 +58,10 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
 async def follower_is_excluded_again(env: CaseEnv) -> None:
     """A member that lost its log is excluded again after its next restart.
 
-    given: n1 is the leader. n2 acknowledged everything, came back with a new boot and without its log, and
-        was excluded
-    when: n2 comes back with another boot, and refuses the first AppendEntries again
-    expect: that request follows the entries that n2 acknowledged in its first boot, and n1 closes the
-        connection again
+    given: n1 is the leader. n2 acknowledged all entries and restarted without its log, so n1 disconnected it
+    when: n2 restarts once more, and again rejects the first AppendEntries
+    expect: that request still starts after the entries that n2 originally acknowledged, and n1 disconnects n2
+        again
     why: n2 may have granted a vote that it has forgotten. Another restart does not change that
     """
     scripted, n2, _ = await start_as_leader(env)
@@ -74,9 +73,9 @@ async def follower_is_excluded_again(env: CaseEnv) -> None:
 async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
     """A restarted follower's earlier acknowledgments do not count until it confirms them.
 
-    given: n1 leads four others. n2 acknowledges entry 2, and comes back with another boot
+    given: n1 leads four others. n2 acknowledges entry 2, and then restarts
     when: n2 is silent, and n3 acknowledges entry 2; later n4 does, too
-    expect: leader_commit stays below 2 until n4 has it; then it reaches 2
+    expect: n1 commits entry 2 only once n4 has acknowledged it
     why: n2 may have come back on a stale data directory, without the entry
     """
     scripted = await env.scripted(5, eager=True)

@@ -34,10 +34,10 @@ async def expect_unanswered(client: Client, *reads: int) -> None:
 async def read_waits_for_later_answers(env: CaseEnv) -> None:
     """A leader serves a read only after a majority has responded to a request sent after the read arrived.
 
-    given: n1 is the leader, and k2 is 2. n2 and n3 have heartbeats that they do not answer yet
-    when: a client reads k2. Then n2 and n3 answer these heartbeats, and after that the later ones
-    expect: no answer to the client at first, and then 2
-    why: another leader may have been elected after these heartbeats, and may have changed k2
+    given: n1 is the leader, and the key k2 has the value 2. n2 and n3 have not answered its last heartbeats yet
+    when: a client reads k2. n2 and n3 then answer those old heartbeats, and afterward the ones sent since
+    expect: the client gets no answer after the old heartbeats, and the value 2 after the new ones
+    why: another leader may have been elected since the old heartbeats, and may have changed k2
     """
     scripted, *peers = await start_as_leader(env)
     client = await scripted.client()
@@ -64,10 +64,11 @@ async def read_waits_for_later_answers(env: CaseEnv) -> None:
 async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     """A new leader serves no reads until it has committed an entry in its own term.
 
-    given: n1 follows n2 and has a put of k2, which is not committed as far as n1 knows. Then n1 is elected
+    given: as n2's follower, n1 stored a write to the key k2 without learning that it was committed. Then n1 is
+        elected
     when: a client reads k2. n2 and n3 answer all heartbeats, but do not acknowledge n1's entries yet
-    expect: no answer before they do; then the value of the put
-    why: n2 may have committed the put and answered its client
+    expect: the client gets no answer until they acknowledge the entries, and then gets the written value
+    why: n2 may have committed the write and answered its client
     """
     scripted, _, _ = await follow_n2(env, [Entry(1, "command", command("put", "k2", value=2))])
     first_requests = await scripted.make_leader()
@@ -153,9 +154,8 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
 async def follower_that_lost_its_log_cannot_confirm_a_read(env: CaseEnv) -> None:
     """A response revealing that a follower lost its log does not count toward confirming a read.
 
-    given: n1 is the leader, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3
-        is silent
-    when: a client reads k2. n2 refuses the next request, with a hint that its log is shorter.
+    given: n1 is the leader, and n2 and n3 have acknowledged its log. n2 restarts, and n3 is silent
+    when: a client reads a key. n2 rejects n1's next request, reporting a shorter log than it had acknowledged.
         Later n3 answers
     expect: no answer to the client before n3 answers
     why: n2 has also forgotten for whom it voted, so another server may lead by now
@@ -180,11 +180,11 @@ async def only_a_current_reader_confirms_a_read(env: CaseEnv) -> None:
     """A request for a read index counts toward a quorum only for itself, and only from a current follower.
 
     given: n1 is the leader, and n2 and n3 stop answering
-    when: n2 requests read indexes: without the optional field `reader`, with another term, store id or boot id
-        in that field, and finally with the correct values
+    when: n2 asks n1 for read indexes. The optional field `reader`, in which a follower confirms the leader's
+        term, is first missing, then has a wrong term, store id or boot id, and finally is correct
     expect: no read index for any request but the last, which n1 may answer
-    why: a server in another term may have voted for a new leader, and one with other storage or a new boot may
-        have forgotten such a vote. A correct request proves nothing about reads that arrived elsewhere
+    why: a server in another term may have voted for a new leader, and one that has changed its storage or
+        restarted may have forgotten such a vote. A correct `reader` confirms only its own request
     """
     scripted, n2, _ = await start_as_leader(env)
     client = await _connect_reader(scripted, n2)
@@ -272,8 +272,9 @@ async def reads_do_not_wait_for_a_heartbeat(env: CaseEnv) -> None:
     """A leader starts confirming a read immediately, and batches concurrent reads.
 
     given: n1 is the leader
-    when: a client sends three gets one at a time, and then a hundred at once
-    expect: answers to the three within 1.5 heartbeat intervals; fewer than 50 requests to n2 for the others
+    when: a client sends three reads one at a time, and then a hundred at once
+    expect: the three are answered within 1.5 heartbeat intervals. To confirm the hundred, n1 sends n2 fewer
+        than 50 requests
     why: a read should take one round trip, and many should cost little more than one
     """
     election, interval = (round(ms * env.settings.scale) for ms in (4 * LEADER_MS, 3.5 * LEADER_MS))
@@ -299,8 +300,9 @@ async def leader_gives_read_indexes(env: CaseEnv) -> None:
     """`$log` returns a read index on the leader, but not on a follower.
 
     given: n1 follows n2. Later it is elected, and commits its first entry at index 2
-    when: a client asks for a read index before and after that, and sends another op
-    expect: not_executed, the index 2, and invalid
+    when: a client asks n1's `$log` actor for a read index before and after that, and then sends it an
+        unsupported operation
+    expect: the replies are the error not_executed, the index 2, and the error invalid
     why: the other members need the index to read their own state
     """
     scripted, _, _ = await follow_n2(env)

@@ -71,7 +71,7 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
 async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
     """A leader sends a snapshot of 64 MiB in chunks with heartbeats between them, so that no election begins.
 
-    given: three nodes have an election timeout of 3 s and a state of 64 MiB. One of them was down meanwhile
+    given: three nodes have an election timeout of 3 s. One of them was down while the state grew to 64 MiB
     when: the others compact their logs, and the third starts behind a link of 16 MiB per second
     expect: chunks of at most 1 MiB, and heartbeats to that node between them; no election
     why: without heartbeats the leader is deposed, and the transfer restarts

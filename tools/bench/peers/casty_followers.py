@@ -1,4 +1,4 @@
-"""Casty with clients that send their queries and observers to followers."""
+"""The benchmark adapter for Casty with clients that read from followers instead of the leader."""
 
 from __future__ import annotations
 

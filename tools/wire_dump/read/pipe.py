@@ -1,8 +1,8 @@
 """Reads a pipe whose writer may be capturing live traffic, as in `tcpdump -w - | wire-dump -`.
 
-Several stages delay a frame until more input arrives: to fill a gap, to confirm a frame boundary, or to learn a
-node id. On a quiet connection that input may never come, so a `Tick` travels through the stages with the
-packets, and tells them that time has passed.
+Several stages of decoding hold a frame back until more input arrives: to fill a gap, to confirm a frame
+boundary, or to learn a node id. On a quiet connection that input may never come, so a `Tick` travels through
+the stages with the packets, and tells them that time has passed.
 
 Only time spent waiting for an empty pipe counts. A slow reader of our output, such as a pager, therefore cannot
 make a stage give up on data that is already in the pipe.
