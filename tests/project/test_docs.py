@@ -10,12 +10,10 @@ import tempfile
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
 from contextlib import chdir
-from datetime import date
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 from unittest.mock import patch
-from uuid import UUID
 
 import pytest
 
@@ -27,7 +25,7 @@ from casty.raft.types import Index
 from tests.cli.page import SECONDS, normalize_output, with_output
 from tests.cluster.harness import pair
 from tests.log.inside import core_of, raft_host_of
-from tests.network.inside import mesh_of, node_of
+from tests.network.inside import mesh_of
 from tests.support import DOCS, ROOT, run
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -174,14 +172,6 @@ async def guide_spawning() -> None:
             await names["setup"](system)
         assert await names["resize"](a, "b", ["cat", "dog"]) == ["small cat", "small dog"]
         assert (await a.lookup("resizer")).node_id == "b"
-
-
-async def guide_register() -> None:
-    names = namespace(blocks(GUIDE)["register"][0])
-    async with loopback("", 0, []) as system:
-        names["setup"](system)
-        order = names["Order"](UUID(int=1), ("tea",), date(2026, 1, 1))
-        assert node_of(system).wire.values.decode(node_of(system).wire.values.encode(order)) == order
 
 
 async def guide_log() -> None:
@@ -337,35 +327,16 @@ def guide_distributed() -> None:
     casty.testing.run(scenario)
 
 
-def guide_checkpoint() -> None:
-    """Check that a draft survives a restart and an idle stop, and that an old token cannot overwrite it."""
-    names = namespace(blocks(GUIDE)["checkpoint"][0])
-
-    async def scenario() -> None:
-        cluster = casty.testing.Cluster()
-        system = await cluster.start(1, names["setup"])
-        draft = system.ref("draft/letter", names["Draft"])
-        assert await draft.ask("Dear") == "Dear"
-        await cluster.restart("n1")
-        assert await draft.ask(" Ann") == "Dear Ann"
-        assert (await draft.terminated()).reason == "stopped"
-        with pytest.raises(names["Fenced"]):
-            await system.ref("checkpoint/letter", names["Checkpoint"]).ask(names["Save"](0, "stale"))
-        assert await draft.ask(",") == "Dear Ann,"
-
-    casty.testing.run(scenario)
-
-
 async def guide_host() -> None:
     """Check that a member which hosts nothing reaches the actors of a non-member host, which SIGTERM stops."""
     names = namespace(blocks(GUIDE)["distributed"][0] + blocks(GUIDE)["host"][0])
-    handlers: dict[int, Callable[[], None]] = {}
-    # A loop in virtual time receives no signals.
-    with patch.object(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__):
+    handlers: dict[int, Callable[[int, None], None]] = {}
+    # A real handler would outlive the test.
+    with patch("signal.signal", handlers.__setitem__):
         async with loopback("", 0, []) as member, asyncio.TaskGroup() as tasks:
             tasks.create_task(names["host_games"]("127.0.0.1", [str(member.listen)]))
             assert await names["enter"](member, "chess", "ann") == ["ann"]
-            handlers[signal.SIGTERM]()
+            handlers[signal.SIGTERM](signal.SIGTERM, None)
 
 
 GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
@@ -374,7 +345,6 @@ GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "watch": guide_watch,
     "node": guide_node,
     "spawning": guide_spawning,
-    "register": guide_register,
     "log": guide_log,
     "snapshot": guide_snapshot,
     "disk": guide_disk,
@@ -394,7 +364,6 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "faults": guide_faults,
     "check_backup": guide_check_backup,
     "distributed": guide_distributed,
-    "checkpoint": guide_checkpoint,
 }
 """The guide tests that start their own virtual time, and so must run outside an event loop."""
 

@@ -26,7 +26,7 @@ from tests.support import DOCS
 pytestmark = pytest.mark.extended
 
 PAGE = (DOCS / "guides" / "model.md").read_text()
-BLOCKS = "unique", "lists", "tenants", "join", "cascade", "bulk"
+BLOCKS = "unique", "lists", "join", "cascade", "bulk"
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def blog() -> SimpleNamespace:
 
 def declare(blog: SimpleNamespace, system: DistributedActorSystem) -> None:
     """Register the guide's actor classes on a member, so that `user/ann` addresses a `User`, and so on."""
-    for name in "User", "Login", "Article", "Tags", "WebPage", "Tenant", "Home", "Cleanup", "Importer":
+    for name in "User", "Login", "Article", "Tags", "Home", "Cleanup", "Importer":
         system.replicate(name.lower(), getattr(blog, name))
 
 
@@ -102,13 +102,34 @@ async def test_a_cursor_continues_a_list_although_articles_are_added(
     assert [key for _, key in (await client.ref("tags").ask(blog.Tagged("raft"))).rows] == ["3"]
 
 
-async def test_a_slug_is_unique_and_listed_within_its_tenant(cluster: Cluster, blog: SimpleNamespace) -> None:
-    system = await cluster.start(1, partial(declare, blog))
+class WebPage(ReplicatedActor[str | None]):
+    """A page with a key such as `acme/42`. A string sets its slug, and `None` lists its tenant's slugs."""
+
+    def __init__(self) -> None:
+        self.slug = ""
+
+    def tenant(self) -> str:
+        return self.context.key.partition("/")[0]
+
+    @casty.unique_index
+    def by_slug(self) -> list[tuple[str, str]]:
+        return [(self.tenant(), self.slug)]
+
+    async def receive(self, msg: str | None, ctx: casty.ReplicatedContext[str | None]) -> None:
+        if msg is None:
+            rows = ctx.index("webpage", WebPage.by_slug).where(self.tenant()).page(100)
+            ctx.reply([slug for slug, _ in rows])
+        else:
+            self.slug = msg
+
+
+async def test_a_slug_is_unique_and_listed_within_its_tenant(cluster: Cluster) -> None:
+    system = await cluster.start(1, lambda system: system.replicate("webpage", WebPage))
     for key, slug in ("acme/1", "home"), ("acme/2", "about"), ("acme2/1", "home"):
-        await system.ref(f"webpage/{key}").ask(blog.SetSlug(slug))
+        await system.ref(f"webpage/{key}").ask(slug)
     with pytest.raises(DuplicateError):
-        await system.ref("webpage/acme/3").ask(blog.SetSlug("home"))
-    assert await system.ref("tenant/acme").ask(blog.ListSlugs()) == ["about", "home"]
+        await system.ref("webpage/acme/3").ask("home")
+    assert await system.ref("webpage/acme/1").ask(None) == ["about", "home"]
 
 
 async def test_an_observed_join_follows_the_index_and_the_actors(

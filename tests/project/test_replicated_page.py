@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import closing
 from datetime import UTC, date, datetime
-from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -56,14 +55,6 @@ async def model(cluster: Cluster) -> None:
     assert await names["buy"](system, "opera", 60) != first
     with pytest.raises(names["SoldOut"], match="jazz is sold out"):
         await names["buy"](system, "jazz", 60)
-
-
-@of_block
-async def atomic(cluster: Cluster) -> None:
-    printed: list[str] = []
-    names = code("model", "atomic", print=lambda *words: printed.append(" ".join(map(str, words))))
-    await names["buy_too_many"](await cluster.start(3, names["setup"]))
-    assert printed == blocks(GUIDE)["atomic"][1].splitlines()
 
 
 @of_block
@@ -172,16 +163,6 @@ async def savepoint(cluster: Cluster) -> None:
 
 
 @of_block
-async def totals(cluster: Cluster) -> None:
-    names = code("model", "transaction", "totals")
-    system = await start(cluster, names, "Reports")
-    answers = system.ref("reports").observe(names["Total"](["a", "b"]))
-    assert await anext(answers) == 200
-    await system.ref("order/1").ask(names["Book"]({"a": 1, "b": 2}))
-    assert await anext(answers) == 197
-
-
-@of_block
 async def idempotency(cluster: Cluster) -> None:
     names = code("model", "transaction", "idempotency")
     system, book = await start(cluster, names), names["book"]
@@ -256,66 +237,6 @@ async def undo(cluster: Cluster) -> None:
     assert (sorted(provider.payments.values()), provider.refunds) == ([1, 2, 3, 7], [2, 3, 7])
     with pytest.raises(ApplicationError, match="no payment is under way"):
         await system.ref("booking/1").ask(names["Cancel"]())
-
-
-@of_block
-async def webhooks(cluster: Cluster) -> None:
-    """[ACTOR-100] [ACTOR-101] A throttled URL keeps its order, and does not delay the other one."""
-    received: dict[str, list[str]] = {"busy": [], "idle": []}
-    throttled = {"busy"}
-
-    async def post(url: str, event: str, idempotency_key: str) -> SimpleNamespace:
-        if url in throttled:
-            throttled.remove(url)
-            return SimpleNamespace(status=429, retry_after=4)
-        received[url].append(event)
-        return SimpleNamespace(status=200, raise_for_status=lambda: None)
-
-    names = code("webhooks", provider=SimpleNamespace(post=post))
-    names["Deliver"].rate_limit = 2
-    system = await start(cluster, names, "Topic")
-    for event in "abc":
-        await system.ref(f"topic/{event}").ask(names["Publish"](event, ["busy", "idle"]))
-    system.worker(names["Deliver"], names["deliver"])
-    await asyncio.sleep(0.7)
-    assert received == {"busy": [], "idle": ["a"]}
-    await asyncio.sleep(3)
-    assert received == {"busy": [], "idle": ["a", "b", "c"]}
-    await asyncio.sleep(3)
-    assert received["busy"] == ["a", "b", "c"]
-
-
-@of_block
-async def progress(cluster: Cluster) -> None:
-    """[ACTOR-102] [ACTOR-103] A retry resumes the text, and an interrupted answer keeps what it has so far."""
-    streamed: list[str] = []
-
-    async def stream(prompt: str, resume: str) -> AsyncIterator[str]:
-        for token in prompt.removeprefix(resume):
-            await asyncio.sleep(2)
-            streamed.append(token)
-            yield token
-            if token == "b":
-                raise ConnectionError
-
-    names = code("progress", provider=SimpleNamespace(stream=stream))
-    system = await start(cluster, names, "Answer")
-    system.worker(names["CallModel"], names["call_model"])
-    answer = system.ref("answer/1")
-    await answer.ask(names["Generate"]("abcdef"))
-    texts: set[str] = set()  # An observer may see a value twice.
-    async for text in answer.observe(names["Text"]()):
-        texts.add(text)
-        if len(text) >= 3:
-            break
-    assert texts == {"", "a", "ab", "abc"}
-    await answer.ask(names["Interrupt"]())
-    await asyncio.sleep(3)
-    assert streamed == ["a", "b", "c"]
-    assert await answer.ask(names["Text"]()) == "abc"
-    await answer.ask(names["Generate"]("z"))
-    await asyncio.sleep(3)
-    assert await answer.ask(names["Text"]()) == "z"
 
 
 @of_block

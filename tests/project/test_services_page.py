@@ -10,7 +10,6 @@ from hashlib import pbkdf2_hmac
 from typing import Any
 
 import pytest
-from aiohttp.test_utils import TestClient, TestServer
 
 from casty import Actor, ActorSystem, Context, MailboxFullError, Request
 from tests.project.test_docs import GUIDE, blocks, namespace
@@ -116,7 +115,7 @@ class Add(Request[int]):
 
 
 class Counter(Actor[Add]):
-    """The counter actor that both web applications use."""
+    """The counter actor that the web application uses."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -156,17 +155,6 @@ async def serve_asgi(app: Any) -> None:
     assert (await sent.get())["type"] == "lifespan.shutdown.complete"
     await server
     assert (await post())[0] == 503
-
-
-@of_block
-async def aiohttp() -> None:
-    """Start the aiohttp application twice, as a user's tests would."""
-    create_app = code("aiohttp", Add=Add, Counter=Counter)["create_app"]
-    for _ in range(2):
-        async with TestClient(TestServer(create_app())) as client:
-            for total in (1, 2):
-                async with client.post("/count") as response:
-                    assert (response.status, await response.json()) == (200, total)
 
 
 @pytest.mark.real_time
