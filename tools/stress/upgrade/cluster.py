@@ -1,4 +1,4 @@
-"""`Cluster` runs members and clients on two versions of Casty, and checks them."""
+"""`Cluster` runs members, a host and clients on two versions of Casty, and checks them."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ import re
 from collections.abc import Mapping, Set
 from dataclasses import astuple
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from stress.nodes import CheckError, Nodes
+from stress.transfers.accounts import Statement
 from stress.upgrade import process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
+HOST: Final = "host"
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
 
 PROGRESS: Final = 5
@@ -25,32 +27,64 @@ PROGRESS: Final = 5
 REPLAYS: Final = 10
 """Roughly how many earlier transfers each client resends in a check."""
 
+HALLS: Final = 3
+"""The number of the host's distributed actors that a check calls."""
+
 
 class Cluster(Processes):
-    """Three members and two clients. `trees` maps "old" and "new" to directories with a `casty` package."""
+    """Three members with an archive, a non-member host of distributed actors, and two clients.
 
-    def __init__(self, nodes: Nodes, trees: Mapping[str, Path]) -> None:
+    Args:
+        nodes: The manager of the child processes and their files.
+        trees: For each of "old" and "new", the directory that contains that version's `casty` package.
+        store_format: The store format with which the old version starts. With `NEW_FORMAT`, the indexes and
+            distributed actors exist from the start. Otherwise they must be deployed after the activation.
+    """
+
+    def __init__(self, nodes: Nodes, trees: Mapping[str, Path], store_format: int) -> None:
         super().__init__(nodes, trees)
         self.ledger = Ledger(nodes.folder)
-        self._has_features = False
-        self._has_unique_cards = False
+        self._first_format = store_format
+        self._has_features = store_format == NEW_FORMAT
+        self._has_unique_cards = store_format == NEW_FORMAT
+        self._expected_index_events = ["n3: built"]
+        """All that the members may log about the unique index."""
+        self._archive = nodes.folder / "archive"
+        self._final_statements: list[Statement] = []
         # The clients try to reuse the last card's number at any time, so that card must keep it.
         self._cards_to_reissue = itertools.cycle(range(CARDS - 1))
 
     async def form(self) -> None:
         """Start all members on the old version, and a client on each version."""
+        self._archive.mkdir()
         for name in MEMBERS:
             await self._start_member(name, "old")
         for name in MEMBERS:
             await self._wait_until_ready(name)
+        if self._first_format == NEW_FORMAT:
+            await self._call(MEMBERS[0], "issue_cards")
         # A snapshot includes the callback's state, and so the signature, only after the first command.
+        # Casty 0.5 keeps the old store format if that command is the first write.
         await self._call(MEMBERS[0], "append", 1)
-        await self._call(MEMBERS[0], "issue_cards")
+        if self._first_format == OLD_FORMAT:
+            await self._call(MEMBERS[0], "issue_cards")
+        for name in MEMBERS:
+            await self._check_format(name, self._first_format)
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(
                 name, version, "client", files=files, first_number=index * 1_000_000, **self._contact()
             )
+        if self._first_format == NEW_FORMAT:
+            await self._wait_until_accounts_exist()
+            await self._check_index(MEMBERS[0])
+            self._expected_index_events = self._unique_index_events()
+            await self._start_host_and_duplicates()
+
+    async def switch_host(self, version: str) -> None:
+        """Restart the non-member host on another version."""
+        await self._stop(HOST)
+        await self._start_host(version)
 
     async def switch(self, name: str, version: str, *, kill: bool = False) -> None:
         """Restart a member on another version, with a snapshot and later log entries in its data directory."""
@@ -76,11 +110,6 @@ class Cluster(Processes):
         await self._wait_for_restore(name, {self._signature(sender) for sender in senders})
         await self._wait_until_ready(name)
 
-    async def check_old_format(self) -> None:
-        """Check that Casty 0.5 has kept the old store format, as it does if the log begins with a command."""
-        for name in MEMBERS:
-            await self._check_format(name, OLD_FORMAT)
-
     async def check_new_format(self) -> None:
         """Check that a leader has activated the new store format, and that Casty 0.5's command agrees."""
         for name in MEMBERS:
@@ -89,7 +118,7 @@ class Cluster(Processes):
         await self._casty("old", "activate-format", str(NEW_FORMAT), "--yes", *options)
 
     async def deploy_unique_index(self) -> None:
-        """Restart each member with a unique index, and let the old version build it.
+        """Restart each member with a unique index, let the old version build it, and start the host.
 
         From then on, the clients keep trying to store a duplicate, and every check covers the index.
         """
@@ -102,8 +131,7 @@ class Cluster(Processes):
             if self._unique_index_events():
                 break
         await self.switch("n2", self.versions["n2"])
-        for name in CLIENTS:
-            await self._call(name, "start_duplicates")
+        await self._start_host_and_duplicates()
 
     async def deploy_features(self) -> None:
         """Restart each member with another index and a distributed actor, and use them."""
@@ -121,25 +149,59 @@ class Cluster(Processes):
             await self._replay()
             if await self._call(leader, "is_leader"):
                 break
+        segment_count = self._count_segments()
         await self._audit()
+        if HOST in self._nodes.running:
+            await self._check_halls()
         if self._has_unique_cards:
             await self._check_unique_index(leader)
         if self._has_features:
             await self._check_features(MEMBERS)
+        await self._check_archive(leader, segment_count)
 
     async def finish(self) -> None:
         """Stop the traffic, audit the last transfers, and shut down every process."""
         for name in CLIENTS:
             await self._call(name, "finish")
         await self._audit()
-        for name in (*CLIENTS, *MEMBERS):
+        self._final_statements = await self._statements(MEMBERS[0])
+        async for _ in self._polls(lambda: "the leader did not archive the last writes"):
+            statuses = [await self._call(name, "archive_status") for name in MEMBERS]
+            if any(status["age"] == 0 for status in statuses):
+                break
+        for name in (*CLIENTS, HOST, *MEMBERS):
             await self._stop(name)
+
+    async def restore_archive(self, version: str) -> None:
+        """After `finish`, verify and restore the archive with a version, and compare it with the cluster."""
+        self._check_one_chain()
+        name = f"restored-{version}"
+        directory = str(self._nodes.folder / name)
+        await self._casty(version, "backup", "--verify", str(self._archive))
+        await self._casty(version, "restore", str(self._archive), directory, "--node-id", name)
+        await self._start(name, version, "member", **self._member_settings(name, version))
+        await self._wait_until_ready(name)
+        if await self._statements(name) != self._final_statements:
+            raise CheckError(f"{name} sees other accounts than the cluster did when it stopped")
+        await self._check_index(name)
+        await self._check_uniqueness(name)
+        await self._stop(name)
 
     def _signature(self, name: str) -> str:
         return f"{name} ({self.versions[name]})"
 
     async def _start_member(self, name: str, version: str) -> None:
-        await self._start(name, version, "member", **self._member_settings(name, version))
+        settings = self._member_settings(name, version)
+        await self._start(name, version, "member", archive=str(self._archive), **settings)
+
+    async def _start_host(self, version: str) -> None:
+        await self._start(HOST, version, "host", node_id=HOST, **self._contact())
+
+    async def _start_host_and_duplicates(self) -> None:
+        """Start the host on the old version, and have the clients try to store duplicates."""
+        await self._start_host("old")
+        for name in CLIENTS:
+            await self._call(name, "start_duplicates")
 
     def _member_settings(self, name: str, version: str) -> dict[str, object]:
         return {
@@ -170,6 +232,12 @@ class Cluster(Processes):
             if not signatures.isdisjoint(await self._call(name, "restored")):
                 return
 
+    async def _wait_until_accounts_exist(self) -> None:
+        """Wait until a transfer has changed every account. Before that, an account has no index entry."""
+        async for _ in self._polls(lambda: "the transfers did not reach every account"):
+            if all(steps for _, steps in await self._statements(MEMBERS[0])):
+                return
+
     async def _wait_for_progress(self) -> None:
         self.ledger.read()
         before = self.ledger.completed.copy()
@@ -180,14 +248,46 @@ class Cluster(Processes):
             if not stalled:
                 return
 
+    async def _check_archive(self, leader: str, segment_count: int) -> None:
+        """Wait until the archive's only chain has grown beyond `segment_count`, without errors."""
+        statuses: dict[str, Any] = {}
+        async for _ in self._polls(lambda: f"{leader} does not extend the archive: {statuses}"):
+            statuses.update({name: await self._call(name, "archive_status") for name in MEMBERS})
+            is_healthy = not any(status["error"] for status in statuses.values())
+            if is_healthy and statuses[leader]["chain"] and self._count_segments() > segment_count:
+                break
+            await self._call(leader, "lead")
+        self._check_one_chain()
+
+    def _count_segments(self) -> int:
+        return len(list(self._archive.glob("*/log-*")))
+
+    def _check_one_chain(self) -> None:
+        """Raise CheckError if a leader has begun another chain instead of continuing the first."""
+        chains = sorted(backup.parent.name for backup in self._archive.glob("*/backup.casty.gz"))
+        if len(chains) != 1:
+            raise CheckError(f"both versions should write to one chain, but the archive has {chains}")
+
+    async def _check_halls(self) -> None:
+        """Check that the members, the host and, if it can, the new client reach the host's actors."""
+        callers = [*MEMBERS, HOST]
+        # Casty 0.5 neither makes nor serves a client's calls to distributed actors.
+        if all(self.versions[name] == "new" for name in callers):
+            callers.append("new-client")
+        for hall in range(HALLS):
+            await self._check_room(f"hall/{hall}", callers)
+
     async def _check_unique_index(self, leader: str) -> None:
         """Check that the index has every card's entry, whichever version wrote it, and was never rebuilt."""
         await self._call(leader, "reissue_card", next(self._cards_to_reissue))
         await self._check_uniqueness(leader)
         # A rebuild of so few cards could finish between two attempts to store a duplicate.
         events = self._unique_index_events()
-        if events != ["n3: built"]:
-            raise CheckError(f"only n3 should have built the unique index, once, but the logs have {events}")
+        if events != self._expected_index_events:
+            raise CheckError(
+                f"the unique index was dropped or rebuilt: the logs have {events}; "
+                f"expected {self._expected_index_events}"
+            )
 
     def _unique_index_events(self) -> list[str]:
         """Return what the members' logs say has happened to the unique index, such as "n1: dropping"."""

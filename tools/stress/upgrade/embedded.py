@@ -20,19 +20,19 @@ DELAY_SECONDS: Final = 3600.0
 class Embedded(Processes):
     """The upgrade drill for a single embedded node, which it restarts alternately on both versions."""
 
-    async def run(self, *, has_old_format: bool) -> None:
+    async def run(self, store_format: int) -> None:
         """Upgrade, roll back, deploy indexes, and restore the old version's backup.
 
         Args:
-            has_old_format: Whether the old version can start with the old store format.
+            store_format: The store format with which the old version starts.
         """
         replies: dict[Transfer, Reply] = {}
-        if has_old_format:
+        if store_format == OLD_FORMAT:
             await self._open("old", "data", store_format=OLD_FORMAT)
-            await self._check_format(NAME, OLD_FORMAT)
         else:
             await self._open("old", "data")
         await self._call(NAME, "issue_cards")
+        await self._check_format(NAME, store_format)
         await self._transfer(replies)
         await self._call(NAME, "snapshot")
         statements = await self._transfer(replies)

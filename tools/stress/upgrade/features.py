@@ -1,4 +1,4 @@
-"""Two indexes and a distributed actor, which need store format 5."""
+"""Two indexes and two types of distributed actor, which need store format 5."""
 
 from __future__ import annotations
 
@@ -55,3 +55,8 @@ def declare(system: DistributedActorSystem) -> None:
     system.replicate("card", UniqueCard)
     system.replicate("inspector", Inspector)
     system.distribute("room", partial(Room, system))
+
+
+def declare_halls(system: DistributedActorSystem) -> None:
+    """Declare the halls, which are like rooms but run only on the non-member host."""
+    system.distribute("hall", partial(Room, system))

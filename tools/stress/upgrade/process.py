@@ -1,4 +1,4 @@
-"""The program of every member, client and embedded node in the upgrade test.
+"""The program of every member, host, client and embedded node in the upgrade test.
 
 It runs on both versions of Casty, so it and its imports may use only the public API that they share. Each line
 of standard input is a JSON list of a method name and its arguments, and is answered with the result. The
@@ -68,7 +68,7 @@ class Teller(ReplicatedActor[Transfer]):
 
 
 class Process:
-    """The commands that both members and clients accept."""
+    """The commands that every process accepts."""
 
     def __init__(self, connection: DistributedActorSystem | Client) -> None:
         self._connection = connection
@@ -100,6 +100,10 @@ class Process:
                 print(f"retrying transfer {transfer.number}: {error!r}", file=sys.stderr)
                 await asyncio.sleep(POLL_SECONDS)
 
+    async def visit(self, address: str) -> tuple[bool, object]:
+        """Ask a `features.Room` once, and return the outcome as `attempt` does."""
+        return await attempt(self._connection.ref(address, features.Room).ask(None))
+
     async def save_statements(self, path: str) -> None:
         """Pickle the accounts' statements, which are too long for a reply. A member reads its own replica."""
         accounts = [self._connection.ref(f"account/{number}") for number in range(ACCOUNTS)]
@@ -117,7 +121,7 @@ class Node(Process):
     async def issue_cards(self) -> None:
         """Give each card its number."""
         for number in range(CARDS):
-            await until_answered(partial(self._system.ref(f"card/{number}", Card).ask, number))
+            await until_answered(partial(self._system.ref(f"card/{number}").ask, number))
 
     async def reissue_card(self, number: int) -> None:
         """Change a card's number and change it back, so that the current leader writes its index entry."""
@@ -135,10 +139,6 @@ class Node(Process):
     async def inspect_index(self) -> tuple[bool, object]:
         """Ask `features.Inspector` once, and return the outcome as `attempt` does."""
         return await attempt(self._system.ref("inspector/main").ask(ACCOUNTS))
-
-    async def visit(self, room: int) -> tuple[bool, object]:
-        """Ask a `features.Room` once, and return the outcome as `attempt` does."""
-        return await attempt(self._system.ref(f"room/{room}", features.Room).ask(None))
 
     async def store_format(self) -> int:
         return store_formats.active_in(parts_of(self._system).engine.store.data)
@@ -168,6 +168,12 @@ class Member(Node):
 
     async def is_leader(self) -> bool:
         return self._system.is_leader
+
+    async def archive_status(self) -> dict[str, Any]:
+        """Return the fields of the member's `ArchiveStatus`."""
+        archiver = parts_of(self._system).archiver
+        assert archiver is not None, "the member has an archive"
+        return archiver.status()._asdict()
 
     async def lead(self) -> None:
         await retry(partial(self._system.transfer_leadership, self._system.node_id))
@@ -279,6 +285,14 @@ async def run_member(**settings: Any) -> None:
         await member.serve_commands()
 
 
+async def run_host(**options: Any) -> None:
+    system = DistributedActorSystem("127.0.0.1", 0, member=False, **options)
+    features.declare_halls(system)
+    async with system:
+        print(system.listen, flush=True)
+        await Process(system).serve_commands()
+
+
 async def run_client(files: str, first_number: int, **options: Any) -> None:
     async with connect(**options) as client:
         customer = Customer(client, files, first_number)
@@ -292,6 +306,8 @@ def main() -> None:
     match role:
         case "member":
             asyncio.run(run_member(**settings))
+        case "host":
+            asyncio.run(run_host(**settings))
         case "embedded":
             asyncio.run(run_embedded(**settings))
         case _:

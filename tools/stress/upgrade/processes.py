@@ -28,7 +28,7 @@ WAIT_SECONDS: Final = 90.0
 POLL_SECONDS: Final = 0.2
 
 OLD_FORMAT: Final = 4
-"""The store format that Casty 0.5 starts with here, because it may have kept it through earlier upgrades."""
+"""The store format that a cluster of Casty 0.5 may have kept through earlier upgrades."""
 
 NEW_FORMAT: Final = 5
 """The store format that a leader of Casty 0.6 or later activates by itself."""
@@ -137,7 +137,7 @@ class Processes:
             await self._check_index(name)
             await self._check_uniqueness(name)
         for room in range(ROOMS):
-            await self._check_room(room, names)
+            await self._check_room(f"room/{room}", names)
 
     async def _check_index(self, name: str) -> None:
         reply: list[Any] = []
@@ -155,11 +155,12 @@ class Processes:
         if number is not None:
             raise CheckError(f"{name} accepted a second card with the number {number}")
 
-    async def _check_room(self, room: int, names: Sequence[str]) -> None:
+    async def _check_room(self, address: str, names: Sequence[str]) -> None:
+        """Wait until these processes reach the same instance of a distributed actor."""
         # A room that moves to another host starts counting again, so one bad round is not a failure.
         replies: list[Any] = []
-        async for _ in self._polls(lambda: f"the calls to room {room} did not reach one instance: {replies}"):
-            replies[:] = [await self._call(name, "visit", room) for name in (*names, *names)]
+        async for _ in self._polls(lambda: f"the calls to {address} did not reach one instance: {replies}"):
+            replies[:] = [await self._call(name, "visit", address) for name in (*names, *names)]
             if all(is_answered for is_answered, _ in replies):
                 visits = [visit for _, visit in replies]
                 host, first = visits[0]
