@@ -173,6 +173,8 @@ class ArchiveModel:
         self.chains[name] = StoredChain(chain, timeline, history, base, base)
         self._world.counts["chains begun"] += 1
         self._world.note(f"{history.name} completes {name} at index {base}")
+        for first in chains.segment_indexes(contents.names(name)):  # stored while the backup was uploading
+            self.record_segment(name, first, history)
 
     def record_segment(self, name: str, first: int, history: CommittedHistory) -> None:
         """Check that a new segment continues its chain, without a gap or an overlap, in the same history."""
