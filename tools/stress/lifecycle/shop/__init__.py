@@ -1,0 +1,1 @@
+"""The drill's application. Each release is an edited copy of this package, so its imports are relative."""
