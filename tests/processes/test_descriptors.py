@@ -123,7 +123,7 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
 
 @pytest.mark.extended
 def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: Path) -> None:
-    """While `accept` fails, new connections wait in the kernel, the node logs one line, and Raft continues."""
+    """While `accept` fails, new connections wait in the kernel, the node says so once, and Raft continues."""
 
     async def main() -> None:
         own = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
@@ -142,7 +142,7 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
             await asyncio.gather(*greeted)
             assert (await status(waiting[0]))["term"] == term
             assert (await status(unlimited_peer))["term"] == term
-            assert limited.log.count("Too many open files") == 1
+            assert limited.log.count("has paused accepting connections: [Errno 24] Too many open files") == 1
             assert "Traceback" not in limited.log
             for peer in waiting:
                 peer.close()
