@@ -68,7 +68,10 @@ class Deadline:
         return max(0.0, self._timeout_at + cutoff - self._clock())
 
     def seconds_to_drain(self, cutoff: Cutoff) -> float | None:
-        """Return how long actors may work on their mailboxes, which is never more than `shutdown_timeout`."""
+        """Return the seconds that actors get to empty their mailboxes, or None if there is no timeout.
+
+        This is the time left until `cutoff`, but at most `shutdown_timeout`.
+        """
         seconds = self.seconds_until(cutoff)
         return None if seconds is None else min(seconds, self._timeout)
 
@@ -90,7 +93,7 @@ class Deadline:
 
 
 class Shutdown:
-    """One graceful shutdown of a node, which need not have started."""
+    """Runs the steps of a node's graceful shutdown in order. It also works on a node that never started."""
 
     def __init__(self, parts: Parts, shutdown_timeout: float | None) -> None:
         self._parts = parts
@@ -145,7 +148,10 @@ class Shutdown:
         return any(cell.is_busy and not cell.ref.address.startswith("$") for cell in self._registry.cells())
 
     async def _hand_over_shards(self) -> None:
-        """Stop the distributed actors. Their `on_stop` may need `spawn`, ordinary actors, peers and the log."""
+        """Stop this node's distributed actors so that other hosts can take over, and then forbid new actors.
+
+        This step comes early, because their `on_stop` may need `spawn`, ordinary actors, peers and the log.
+        """
         deadline = self._deadline
         try:
             async with deadline.limit(Cutoff.OTHER_HOSTS):
@@ -180,7 +186,10 @@ class Shutdown:
             await self._quorum.wait_for_hosts()
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership while the ordinary actors can still answer the messages that are on their way."""
+        """If this node leads, bring the archive up to date and make another member the leader.
+
+        This happens while the ordinary actors can still answer the messages that are on their way.
+        """
         await self._complete_archive()  # only a leader can, and the successor may be stopping too
         async with self._deadline.limit(Cutoff.LEADERSHIP_TRANSFER):
             await self._parts.raft_host.transfer_leadership()
@@ -192,7 +201,10 @@ class Shutdown:
             await self._registry.abort_all()
 
     async def _wait_for_messages_in_flight(self) -> None:
-        """Wait for this node's sends and the release of its leases, then for the calls that it relays."""
+        """Wait until this node's sends are confirmed, its leases released and its relayed calls answered.
+
+        The wait ends early at this step's deadline.
+        """
         if self._parts.node.is_started:
             async with self._deadline.limit(Cutoff.MESSAGES_IN_FLIGHT):
                 await self._parts.drain()

@@ -51,7 +51,10 @@ class ShardCallQueue[W]:
         return self.route
 
     def resume(self, route: Route) -> None:
-        """Send calls on `route`, whose owner has confirmed that the shard is open."""
+        """Unpause the queue by setting its route, once the owner has confirmed that the shard is open.
+
+        This wakes no waiting call.
+        """
         self.route = route
 
     def pause(self) -> None:
@@ -75,5 +78,5 @@ class ShardCallQueue[W]:
         del self._waiting[number]
 
     def waiting(self) -> list[W]:
-        """Return the waiting calls in the order in which they were made."""
+        """Return the waiter of each queued call, oldest call first, without removing any."""
         return [self._waiting[number] for number in sorted(self._waiting)]

@@ -53,7 +53,7 @@ def deliver_client_call(
 
 
 def _decode_context(node: Node, address: str, data: bytes | None) -> Mapping[object, object]:
-    """Return a client's context variables by name, or none of them if they cannot be decoded."""
+    """Decode a client's context variables into a map by name, which is empty if they are absent or invalid."""
     if data is None:
         return {}
     try:

@@ -37,7 +37,7 @@ POLL_SECONDS: Final = 0.02
 
 
 class LeasedShards:
-    """The shards that one host runs for as long as it holds one lease."""
+    """Opens, closes and releases a host's shards as the shard table changes, for the life of one lease."""
 
     def __init__(
         self, node: Node, client: TableClient, copy: TableCopy, hosted: HostedType, lease: Lease
@@ -70,7 +70,7 @@ class LeasedShards:
         return None
 
     def _check_lease(self) -> bool:
-        """Return whether the lease is held, and call `abort` if it is not.
+        """Return whether the host's lease is still held. If it is not, make all shards refuse calls for good.
 
         After a pause, a late renewal can revive a lease. A shard that has refused a call must stay closed.
         """
@@ -202,7 +202,10 @@ class LeasedShards:
             await self._client.update(self._hosted.name, shard_table.encode_release(emptied))
 
     async def _wait_while_draining(self, shard: Shard) -> None:
-        """Wait until a closed shard is empty, or its actors have begun no message for `stop_timeout`."""
+        """Wait until a closed shard's actors have stopped, or their queued messages stop decreasing.
+
+        Progress is checked every `stop_timeout` seconds.
+        """
         while not shard.emptied.is_set():
             queued_before = shard.queued
             with contextlib.suppress(TimeoutError):

@@ -110,7 +110,10 @@ def parse_request(value: object) -> RelayRequest | None:
 
 
 def error_outcome(code: str, text: str, effect: Effect = "no") -> Outcome:
-    """Build the response to a client whose relayed call failed. `code` is one of those in SHARD-8."""
+    """Build the response to a client whose relayed call failed.
+
+    `code` is an error code of SHARD-8, and `effect` says whether the message took effect.
+    """
     return ["error", code, effect, text[:TEXT_MAX]]
 
 

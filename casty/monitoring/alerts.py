@@ -50,7 +50,10 @@ def command_line(command: str, *arguments: str, options: str) -> str:
 
 
 def connection_options(seed: str, cluster: str, tls: TLS | None) -> str:
-    """Return the options with which a command connects to the node at `seed`, for `command_line`."""
+    """Return the shell-quoted `--seeds`, `--cluster` and TLS options for connecting to the node at `seed`.
+
+    The string begins with a space, as `command_line` expects.
+    """
     values = {"--seeds": seed}
     if cluster != "casty":
         values["--cluster"] = cluster

@@ -67,7 +67,10 @@ def alerts(report: Report, options: str) -> Iterator[Alert]:
 
 
 def _outbox_alerts(report: Report, options: str) -> Iterator[Alert]:
-    """Describe the outbox if it is not empty. Failed jobs are left to the alerts of their classes."""
+    """Yield an alert if messages between replicated actors, or timers, are late or have become dead letters.
+
+    Messages that are merely waiting get a note. Failed jobs are left to the alerts of their classes.
+    """
     outbox = report.outbox
     if outbox is None:
         return
@@ -92,7 +95,7 @@ def _job_alerts(report: Report, options: str) -> Iterator[Alert]:
 
 
 def _notes(report: Report) -> Iterator[str]:
-    """Yield informational notes that require no action."""
+    """Yield notes that need no action, about relayed statuses, background checks and the cluster's time."""
     for node_id, via in report.relays.items():
         status = report.nodes.get(node_id)
         if status:
@@ -198,7 +201,7 @@ def _stuck_build(name: str, index: IndexReport, options: str) -> Alert:
 
 
 def _unhosted_warnings(report: Report) -> Iterator[str]:
-    """Describe each distributed actor type that lacks hosts."""
+    """Yield a warning for each distributed actor type that has shards without a host, or cannot run yet."""
     for name, each in report.distributed.items():
         if _active_format(report) < store_formats.DISTRIBUTED_ACTORS:
             feature = f"The distributed actor type {name!r}"
@@ -212,7 +215,10 @@ def _unhosted_warnings(report: Report) -> Iterator[str]:
 
 
 def outbox_summary(outbox: Mapping[str, Any]) -> str:
-    """Describe the outbox: its size, its oldest message and timer, and its dead letters."""
+    """Summarize the outbox, which holds the messages that replicated actors have sent, for an operator.
+
+    The text gives the waiting messages, the age of the oldest, the dead letters, and any overdue timer.
+    """
     if outbox["age"]:
         age = f" (the oldest for {outbox['age']:,.0f} s)"
     else:
@@ -228,7 +234,7 @@ def outbox_summary(outbox: Mapping[str, Any]) -> str:
 
 
 def several_clusters(report: Report) -> str | None:
-    """Describe how the nodes are split among clusters, or return None if they all belong to one."""
+    """Return a warning that lists each cluster's nodes if they belong to several clusters, or else None."""
     if len(report.clusters) < 2:
         return None
     lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]

@@ -80,7 +80,10 @@ async def failure_details(parts: Parts, node_id: str, failure_id: str) -> list[d
 
 
 async def _collect(parts: Parts, node_ids: set[str], failure_id: str | None) -> dict[str, list[Failure]]:
-    """Return the failures of the nodes that answer, by node id. See `FailureLog.select`."""
+    """Ask nodes for their recent actor and job failures, and return the valid answers by node id.
+
+    With a `failure_id`, ask only for that failure.
+    """
     own_id = str(parts.node.known_as)
     by_node: dict[str, list[Failure]] = {}
     request = {"op": "failures", "id": failure_id}
@@ -138,7 +141,7 @@ def _row(node_id: str, failure: Failure) -> Row:
 
 
 def _actor_cell(failure: Failure) -> str | Link:
-    """Return the actor's name, as a link if the actor is replicated and so has a view."""
+    """Return the table cell that names a failure's actor, which links to its page if it is replicated."""
     address = failure.actor
     if failure.source != "actor" and store_keys.is_address(address):
         return Link(printable(address), urlencode({"view": "actor", "name": address}))

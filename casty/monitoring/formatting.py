@@ -17,6 +17,6 @@ def counted(number: int, thing: str) -> str:
 
 
 def sentence(diagnosis: str) -> str:
-    """Format a node's diagnosis as a sentence, followed by one reason per line."""
+    """Format a text such as "problem; reason; reason" as a sentence, and one indented line per reason."""
     first, *reasons = diagnosis.split("; ")
     return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])

@@ -57,7 +57,9 @@ class DistributedType(NamedTuple):
 
 
 def summarize_hosts(tables: object, hosting: Mapping[str, object]) -> dict[str, DistributedType]:
-    """Return the types that have a shard table or that some node offers to host, sorted by name.
+    """Return the hosts of each distributed actor type, with their shard and actor counts, by type name.
+
+    The result is sorted, and has every type that has a shard table or that some node offers to host.
 
     Args:
         tables: The field `shards` of a member's status: `{type: {node id: {"shards", "is_leaving"}}}`.

@@ -36,7 +36,7 @@ _REPORTED_STATES: Final = {
 
 
 class IndexReport(NamedTuple):
-    """The state of one index."""
+    """The build progress of one secondary index, as parsed from a node's status."""
 
     state: BuildState
     percent: int = 0

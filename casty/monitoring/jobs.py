@@ -14,7 +14,10 @@ FAILING_SECONDS: Final = 900.0
 
 
 def job_warnings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
-    """Yield warnings about a job class. A backlog that workers are processing is not a problem."""
+    """Yield a warning if a job class has no worker, a job that keeps failing, or dead letters.
+
+    A backlog that workers are processing is not a problem.
+    """
     if statistics["unattended"] >= UNATTENDED_SECONDS:
         waiting = counted(statistics["waiting"], "waiting job")
         time = duration(statistics["unattended"])

@@ -90,7 +90,7 @@ def _headline(node_ids: Sequence[str], state: State) -> str:
 
 
 def _shared_alert(state: State, advice: Mapping[str, Alert]) -> Alert:
-    """Combine the advice for the members that have the same problem, given by node id."""
+    """Return one alert for all members that have the problem `state`, given each one's advice by node id."""
     headline = _headline(list(advice), state)
     commands = tuple(command for each in advice.values() for command in each.commands)
     if len(advice) == 1:
@@ -104,7 +104,7 @@ def _shared_alert(state: State, advice: Mapping[str, Alert]) -> Alert:
 
 
 def _unreachable_alert(report: Report, node_ids: Sequence[str], others: Iterator[str], options: str) -> Alert:
-    """Suggest how to recover the members that do not answer."""
+    """Build the alert that names the members that do not answer, and says how to restart or replace them."""
     remedy = _restart_or_replace(report, node_ids, others, options)
     text = f"{_headline(node_ids, State.UNREACHABLE)} {remedy.text}"
     _, _, needed = report.voters
@@ -234,7 +234,7 @@ def _unreadable(check: Mapping[str, Any]) -> str:
 
 
 def _memory_advice(memory: dict[str, Any]) -> str:
-    """Explain why a member's store is short of memory, given that section of its status."""
+    """Describe how much memory a member's store uses and how to get more, given `memory` from its status."""
     usage = f"Its store uses {in_units(memory['size'])} of {in_units(memory['limit'])}"
     remedy = "add memory and raise --max-store-size"
     if memory.get("is_waiting"):

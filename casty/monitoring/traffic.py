@@ -1,4 +1,4 @@
-"""Collects the traffic of all members, and of the other hosts of distributed actors, for the web page.
+"""Collects the message, failure and commit counters of all members and other hosts, for the web page.
 
 The counters stay separate for each node. The page subtracts two readings of the same process, so a node that
 restarts, stops answering or returns causes no spike in a rate.
@@ -34,7 +34,9 @@ _NODE_FIELDS: Final = ("time", "messages", "failures", "commits", "commit_second
 
 
 async def cluster_traffic(parts: Parts) -> dict[str, Any]:
-    """Return the response of `/traffic`. A non-member node reports only itself.
+    """Collect every node's message, failure and commit counters, as the response of `/traffic`.
+
+    A non-member node reports only itself.
 
     Returns:
         A dict in which "nodes" maps node ids to their traffic (spec MONITOR-1), "missing" lists the nodes
@@ -80,7 +82,10 @@ async def ask_monitors(parts: Parts, node_ids: Iterable[str], request: dict[str,
 
 
 def parse_traffic(reply: object) -> dict[str, Any]:
-    """Return the known fields of another node's traffic. Raise ValueError if the reply is malformed."""
+    """Validate another node's message, failure and commit counters, and return only the known fields.
+
+    Raise ValueError if the reply is malformed.
+    """
     fields = fields_of(reply)
     boot = fields.get("boot")
     if type(boot) is not bytes or len(boot) > BOOT_BYTES_MAX:

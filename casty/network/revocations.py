@@ -15,7 +15,7 @@ _LINE: Final = re.compile(rf"{_KEYWORD}:\s*([0-9a-f]{{64}})(?:\s.*)?", re.IGNORE
 
 
 def format_revocation(key_hash: str, comment: str) -> str:
-    """Return the line that revokes a key."""
+    """Return the line of text that, added to the CA file, revokes the public key with the given hash."""
     return f"{_KEYWORD}: {key_hash} {comment}"
 
 

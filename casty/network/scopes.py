@@ -67,7 +67,10 @@ class Scope:
         return any(JOB_PREFIX + name in self.entries for name in (wire_name, qualified_name) if name)
 
     def allows_call(self, actor: str, message: object) -> bool:
-        """Return whether a client with this scope may ask a built-in actor."""
+        """Return whether a client with this limited certificate may send `message` to a built-in actor.
+
+        It may only use the relay, list the keys of an allowed actor type, and read the class name collisions.
+        """
         if actor == RELAY:
             return True  # the relay checks the address inside, once it has parsed the request
         if actor != "$replicas":

@@ -81,7 +81,7 @@ class CollisionGossip(MeshObserver):
     # Collecting and advertising.
 
     def refresh(self) -> None:
-        """Add the collisions of newly imported or registered classes, and any that are new in the store."""
+        """Collect new class name collisions from this process and the store, and advertise them to peers."""
         if self._types.names() is not self._type_names:
             self._add_local()
         self._add(self._read_store())
@@ -92,7 +92,10 @@ class CollisionGossip(MeshObserver):
             self._add_local()
 
     def add_actor_class(self, name: str) -> None:
-        """Add the collisions of a local actor class, given by its wire name, before a lookup uses that name."""
+        """Record and advertise any local actor classes that have the same name as this one in other modules.
+
+        `name` is the class's wire name. Call this before a lookup uses that name.
+        """
         if name in self._actor_classes:
             return
         self._actor_classes.add(name)
@@ -181,14 +184,16 @@ class CollisionGossip(MeshObserver):
     # Resolving names.
 
     def groups_for(self, name: str) -> Groups:
-        """Return the classes that share a name with the wire name `name`, as known for the current frame.
+        """Return the known sets of distinct classes that have the same qualified name as the wire name `name`.
+
+        They include those reported by the sender of the frame that is being decoded.
 
         Raises `UnknownTypeError` if too little is known to tell whether the class has moved.
         """
         return self._groups_for(name, self._mesh.sender)
 
     def is_moved_actor_class(self, found: str, expected: type, node_id: NodeId) -> bool:
-        """Return whether the actor class that a node calls `found` is `expected` in another module."""
+        """Return whether `found`, another node's name for an actor class, is `expected` in another module."""
         wanted = wire_name(expected)
         sender = self._mesh.routes.to(node_id, "actor", MEMBER)
         if found == wanted or sender is None or is_local(expected):
@@ -241,7 +246,7 @@ def _parse_report(report: bytes) -> Mapping[str, list[Group]] | None:
 
 
 def _subclasses(base: type) -> Iterator[type]:
-    """Yield the direct and indirect subclasses of `base` that other nodes could have, too."""
+    """Yield the direct and indirect subclasses of `base`, except those defined inside a function."""
     subclasses: Iterable[type] = type.__subclasses__(base)
     for cls in subclasses:
         if not is_local(cls):

@@ -81,7 +81,7 @@ class CallbackMonitor:
         return _Call(calls, role, source, index, self._clock())
 
     def explain(self, problem: str) -> str:
-        """Extend an error message by the callback that is holding up the log, if there is one."""
+        """Return the error message `problem`, plus a description of any callback that is blocking the log."""
         if not self._blocking:
             return problem
         return f"{problem}; {self._blocking[0].describe(self._clock())}"

@@ -15,7 +15,10 @@ from casty.raft.node import Raft
 
 
 class Replay:
-    """Tracks whether this member is replaying its log. `on_change` is called whenever `is_active` changes."""
+    """Tracks whether this member is still catching up on its log after a start or a received snapshot.
+
+    `on_change` is called whenever `is_active` changes.
+    """
 
     def __init__(self, loop: RaftLoop, applier: Applier, on_change: Callable[[], None]) -> None:
         self.is_active = True
@@ -31,7 +34,10 @@ class Replay:
             self._on_change()
 
     def end_if_caught_up(self) -> None:
-        """End the replay if the store has caught up. Call this when Raft or the store makes progress."""
+        """Mark the log replay as finished, and call `on_change`, if the store has caught up with the log.
+
+        Call this when Raft or the store makes progress.
+        """
         raft = self._loop.raft
         if self.is_active and raft is not None and self._has_caught_up(raft):
             self.is_active = False

@@ -31,7 +31,10 @@ _TIMERS_EXAMINED: Final = 100
 
 
 class PauseReminder(PipelineObserver):
-    """Warns when a leader finds actors paused at the start of its term, and then while work waits for them."""
+    """Logs a warning that replicated actors are paused, so that an operator remembers to resume them.
+
+    It warns when this node becomes the leader, and then every minute while timers, messages or jobs wait.
+    """
 
     def __init__(self, node: Node, pipeline: Pipeline, now: Callable[[], Millis]) -> None:
         self._now = now
@@ -73,7 +76,7 @@ class PauseReminder(PipelineObserver):
 
 
 def _waiting_work(data: OrderedMap, pauses: Pauses, now: Millis) -> list[str]:
-    """Return the names of the kinds of work that a pause is delaying."""
+    """Return which of "timers", "sent messages" and "jobs" are waiting because their actors are paused."""
     waiting: list[str] = []
     overdue = islice(data.items(DUE, DUE + now.to_bytes(TIME_BYTES)), _TIMERS_EXAMINED)
     if any(pauses.is_paused(key[DUE_ADDRESS_START:].decode()) for key, _ in overdue):

@@ -33,7 +33,7 @@ VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, Non
 
 
 def plain_value(value: object) -> object:
-    """Return the value of a `StrEnum` or `IntEnum` member, which it equals. Return anything else as it is."""
+    """Convert a `StrEnum` or `IntEnum` member to its plain `str` or `int`. Return anything else unchanged."""
     if isinstance(value, Enum) and isinstance(value, str | int):
         plain: object = value._value_  # not `value`, which a class may override
         return plain

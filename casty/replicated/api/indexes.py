@@ -49,7 +49,7 @@ _KINDS: Final = {b"s": "a str", b"b": "a bytes object", b"i": "an int", b"u": "a
 
 @final
 class Index[*V]:
-    """A method that `index` or `unique_index` has decorated.
+    """A secondary index of a replicated actor class: a method decorated with `index` or `unique_index`.
 
     Pass the class attribute to `ctx.index` to read the entries. On an instance, it is an ordinary method.
     """
@@ -366,14 +366,16 @@ class Entries[*V]:
     def _require_comparable(
         self, subject: str, prefix: bytes, bound: bytes, kinds: Mapping[bytes, str]
     ) -> None:
-        """Raise TypeError if a range's `bound` is a kind of date or time that none of the entries has.
+        """Raise TypeError if `bound` is of a kind that no entry has, while some entry has another of `kinds`.
 
-        Only the entries with the key prefix `prefix` are considered. `kinds` names the kinds by their type
-        tags.
+        Different kinds of value sort apart, so such a bound would select everything or nothing. Type checkers
+        cannot always catch the mistake: they accept naive and aware datetimes alike, even as a date.
 
-        Dates, naive datetimes and aware datetimes sort apart, so such a bound would select everything or
-        nothing. Type checkers cannot catch the mistake: they see no difference between naive and aware
-        datetimes, and accept either as a date. `subject` names the argument in the error.
+        Args:
+            subject: The name of the argument, for the error.
+            prefix: The store key prefix of the entries to consider.
+            bound: The encoded value, whose first byte is the tag of its kind.
+            kinds: The names of the kinds to check, such as "a date", by their tags.
         """
         tag = bound[:1]
         if tag not in kinds or self._has_entries(prefix + tag):
@@ -446,7 +448,10 @@ class Entries[*V]:
         return tuple(index.column(position).restore(value) for position, value in enumerate(values))
 
     def _position_of(self, row: object) -> bytes:
-        """Return the store key of a cursor. Raise TypeError if `page` cannot have returned such a row."""
+        """Return the store key at which `row`, the `after` argument of `page`, sorts in the index.
+
+        Raise TypeError if `page` cannot have returned such a row.
+        """
         items = cast("Sequence[object]", row) if isinstance(row, tuple | list) else ()
         if not items or not isinstance(actor_key := items[-1], str):
             raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")

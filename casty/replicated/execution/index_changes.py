@@ -41,7 +41,7 @@ class IndexChanges:
             self._changes.update(previous)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the current value of an index key."""
+        """Return the value of an index's store key, including this transaction's writes, or None if absent."""
         changed = self._changes.get(key) if self._undo else None
         if changed is None:
             return self._data.get(key)

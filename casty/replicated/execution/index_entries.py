@@ -80,7 +80,9 @@ def declared_indexes(actor_type: str, kind: type, attributes: Collection[str]) -
 
 
 def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: ValueCodec) -> dict[bytes, bytes]:
-    """Call an index method on the actor with the given key, and return its `ActorEntries`.
+    """Call an index method on an actor, validate the entries, and return them encoded for the store.
+
+    The result maps each entry's sort key to its stored row: its values, followed by the actor's `key`.
 
     Raises:
         InvalidIndexError: The method failed, or its result is invalid.

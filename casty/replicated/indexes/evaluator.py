@@ -28,7 +28,7 @@ _UNREADABLE = BuildError("this version cannot read its state", _REMEDY)
 
 
 class Evaluator:
-    """Computes an actor's entries, with protection against application code that hangs or crashes.
+    """Computes a stored actor's index entries, with protection against index methods that hang or crash.
 
     The build retries a stuck actor every second. Code that has hung or crashed the process twice is therefore
     not run again until the actor or the application changes.
@@ -76,7 +76,7 @@ class Evaluator:
     def _run(
         self, view: View, address: str, record: bytes, indexes: Sequence[DeclaredIndex]
     ) -> list[EntriesOrError] | BuildError:
-        """Call the index methods on one actor, under the time limit and a crash marker.
+        """Call the index methods on one stored actor, with a time limit and detection of repeated crashes.
 
         Return one result for each index. If the methods exceed the time limit or are known to crash the
         process, the culprit is unknown, so return a single `BuildError` for all of them.

@@ -18,7 +18,7 @@ from casty.wire.member_schema import Schema
 
 
 class Voter(NamedTuple):
-    """What a connected voter has reported about itself."""
+    """A voting member's report of the actor classes and indexes that it declares, and whether it is ready."""
 
     schema: Schema
     is_ready: bool

@@ -1,6 +1,6 @@
-"""Decides whether a sender's role and scope allow a request, without decoding it (spec HELLO-15, HELLO-18).
+"""Decides whether a sender's certificate allows a request, without decoding it (spec HELLO-15, HELLO-18).
 
-Pure.
+A certificate has a role, and may have a *scope*, which limits it to some actor types and job classes. Pure.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ _KINDS_IN_SCOPE: Final = frozenset({OPEN, CLOSE, MESSAGE, HEARTBEAT, QUERY, OBSE
 
 
 def is_in_scope(sender: Owner, address: str) -> bool:
-    """Return whether the scope of `sender`, if it has one, includes a replicated actor or job queue."""
+    """Return whether the sender's certificate may be used for the replicated actor or job queue at `address`.
+
+    It may unless it has a scope, a list of actor types and job classes, that omits this one.
+    """
     if sender.scope is None:
         return True
     actor_type, key = split_address(address)
@@ -57,7 +60,7 @@ def check_request_kind(sender: Owner, kind: str) -> Response | SerializationErro
 
 
 def may_send_any_message(sender: Owner) -> bool:
-    """Return whether `check_message` allows `sender` every message and query, whatever the address."""
+    """Return whether `sender` has an unlimited member certificate, and so always passes `check_message`."""
     return sender.is_member and sender.scope is None
 
 
