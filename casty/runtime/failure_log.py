@@ -1,6 +1,7 @@
 """`FailureLog` keeps a node's most recent failures in memory, for the dashboard (spec MONITOR-2).
 
-Keys, error messages and tracebacks are application data, so nothing is recorded unless browsing is on.
+Keys, error messages and tracebacks are application data, so nothing is recorded unless the dashboard may
+show such data.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class FailureLog:
             self.record(source, actor, message, summary, self.traceback_of(error))
 
     def record(self, source: Source, actor: str, message: str, error: str, trace: str) -> None:
-        """Record a failure, if the log is enabled. The arguments are the fields of `Failure`."""
+        """Record that `actor` failed to handle `message`, if the log is enabled. See `Failure` for the fields.
+
+        Long texts are truncated. A repeat of an earlier failure only updates that entry's count and time.
+        """
         if not self.is_enabled:
             return
         texts = (
@@ -114,7 +118,10 @@ class FailureLog:
             self._bytes -= self._failures.pop(next(iter(self._failures))).size
 
     def select(self, failure_id: str | None) -> list[Failure]:
-        """Return the failure with this id, or else all failures, newest first and without tracebacks."""
+        """Return a list with only the failure `failure_id`, or an empty list if there is no such failure.
+
+        If `failure_id` is None, return all failures, newest first and without their tracebacks.
+        """
         if failure_id is None:
             return [failure._replace(traceback="") for failure in reversed(self._failures.values())]
         return [failure for failure in self._failures.values() if failure.id == failure_id]
@@ -139,7 +146,7 @@ def format_traceback(error: BaseException) -> str:
 
 
 def _fingerprint(error: BaseException) -> Hashable | None:
-    """Return a value that is equal for exceptions with the same traceback, or None if that is hard to tell."""
+    """Return a cache key that is equal for exceptions whose tracebacks print alike, or None if unsure."""
     chain: list[Hashable] = []
     link: BaseException | None = error
     while link is not None:

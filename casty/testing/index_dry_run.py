@@ -35,7 +35,10 @@ class _EntryOwners:
         self._database.execute("CREATE TABLE owners (entry BLOB PRIMARY KEY, address TEXT) WITHOUT ROWID")
 
     def claim(self, entry: bytes, address: str) -> str | None:
-        """Record that an actor has an entry, and return the address of an earlier actor that has it too."""
+        """Record that the actor at `address` has an entry in a unique index, unless another had it first.
+
+        Return the address of that other actor, or None if the entry is new.
+        """
         digest = hashlib.blake2b(entry, digest_size=16).digest()
         if self._database.execute("INSERT OR IGNORE INTO owners VALUES (?, ?)", (digest, address)).rowcount:
             return None
@@ -57,7 +60,7 @@ class _DryRun:
         self._listed_duplicates: list[str] = []
 
     def add(self, address: str, outcome: EntriesOrError) -> None:
-        """Record the result of computing the entries of the actor at `address`."""
+        """Record one actor's failure to compute its index entries, or check its entries for duplicates."""
         if isinstance(outcome, BuildError):
             self.failures.append(f"{address}: {outcome.reason}")
             return
@@ -89,7 +92,7 @@ class _DryRun:
 def index_problems(
     evaluator: Evaluator, view: View, indexes: list[DeclaredIndex], skipped: OrderedMap
 ) -> list[str]:
-    """Compute the entries of every stored actor of one type, and describe the failures and duplicates.
+    """Simulate building one actor type's indexes from a backup, and report any failures and duplicates.
 
     Args:
         evaluator: Runs the index methods.

@@ -68,7 +68,7 @@ class LimitedCollectionBuilder:
 
 
 def _check_keys(keys: list[Any], charge_probes: Callable[[Sequence[object]], None]) -> None:
-    """Raise `TooSlowError` if building a table of `keys` would be slow. No two keys are compared."""
+    """Raise `TooSlowError` if building a dict or set of `keys` would be slow, without comparing any keys."""
     try:
         hashes = list(map(hash, keys))
     except TypeError:
@@ -146,7 +146,9 @@ def check_flag(codec: EnumCodec, value: object) -> None:
 
 
 def with_conversion_limits(codec: DataclassCodec, decode: Callable[[Any], object]) -> Callable[[Any], object]:
-    """Wrap the decoder of a pydantic class, so that validation performs no slow conversion.
+    """Wrap `decode` so that it raises `TooSlowError` for fields that pydantic would be slow to convert.
+
+    If the class is not a pydantic class, `decode` is returned unchanged.
 
     Pydantic converts a value to its field's type before Casty can reject it. It expands `Decimal("1E+9999999")`
     for an int, and inserts a list's items into a set whatever their hashes.

@@ -43,7 +43,7 @@ def describe_error(error: BaseException, cls: Any, fields: Mapping[str, object])
 
 
 def _validation_problems(error: Any, fields: Mapping[str, object], *, has_objects: bool) -> str:
-    """List the problems in a pydantic error. Its own message always quotes the input."""
+    """Format a pydantic `ValidationError` as "field: problem; ...", without the input that it would quote."""
     problems: list[str] = []
     for problem in error.errors(include_url=False, include_context=False, include_input=False):
         path = problem["loc"]

@@ -49,7 +49,7 @@ class ProbeBudget:
         self._remaining = PROBES_MAX
 
     def charge_dict(self, keys: Sequence[object]) -> None:
-        """Count the probes for inserting `keys` into a dict, in order."""
+        """Deduct from the budget the collisions that inserting `keys` into a dict would cause."""
         if len(keys) <= SMALL_TABLE_KEYS:
             return
         hashes = list(map(hash, keys))
@@ -62,9 +62,10 @@ class ProbeBudget:
             self._simulate_inserts(hashes[:capacity], size, 1)
 
     def charge_set(self, elements: Sequence[object]) -> None:
-        """Count the probes for adding `elements` to a set, both in order and sorted by hash.
+        """Deduct from the budget the collisions that building a set of `elements` would cause.
 
-        A set is stored with its elements sorted, so integers are added in another order when it is loaded.
+        Both their given order and their order by hash count. A set is stored with its elements sorted, so
+        integers are added in another order when it is loaded.
         """
         if len(elements) <= SMALL_TABLE_KEYS:
             return

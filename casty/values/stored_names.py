@@ -18,7 +18,9 @@ def declare_stored_names(cls: type, names: Mapping[str, str]) -> None:
 
 
 class StoredNames:
-    """The stored names of one class's fields or attributes, including those that its bases declare.
+    """Maps the names of one class's fields in the code to their names in stored data, and back.
+
+    The two differ where the class or one of its bases renames a field with `casty.stored_as`.
 
     The translation is one-to-one for all names, even those that the class lacks. If `quantity` is stored as
     `qty`, then a stored `quantity` translates to `qty`. It thus remains an unknown field, and cannot overwrite
@@ -60,11 +62,11 @@ class StoredNames:
                     )
 
     def stored(self, name: str) -> str:
-        """Return the stored name for a name in the code."""
+        """Return the name under which the field that the code calls `name` is stored."""
         return self._stored.get(name, name)
 
     def in_code(self, stored: str) -> str:
-        """Return the name in the code for a stored name."""
+        """Return the name that the code uses for the field that is stored as `stored`."""
         return self._in_code.get(stored, stored)
 
     def to_stored(self, values: dict[str, Any]) -> dict[str, Any]:

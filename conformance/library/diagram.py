@@ -1,4 +1,4 @@
-"""Draws the transcript of a trial as a sequence diagram in SVG."""
+"""Draws the events of a failed test run of a Raft library as a sequence diagram in SVG."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ _STYLE: Final = """
 
 
 def draw(events: Sequence[Event], size: int, verdict: str) -> str:
-    """Return an SVG image with a lane for each of `size` nodes, a row for each event, and `verdict` below."""
+    """Return an SVG sequence diagram with a column for each of `size` nodes, and a row for each event.
+
+    `verdict` is the failure message, which is printed below the diagram.
+    """
     text_x = _lane_x(size) + _LANE_WIDTH // 2
     longest = max((len(text) for event in events for text in (event.headline, event.consequences)), default=0)
     width = round(max(text_x + (longest + 4) * _CHARACTER_WIDTH, (len(verdict) + 4) * _CHARACTER_WIDTH, 720))
@@ -65,7 +68,7 @@ def draw(events: Sequence[Event], size: int, verdict: str) -> str:
 
 
 def _lane(events: Sequence[Event], node: int, bottom: int) -> Iterator[str]:
-    """Yield a node's name and its vertical line, which is highlighted while the node leads."""
+    """Yield the SVG elements for a node's name and vertical timeline, which is highlighted while it leads."""
     x = _lane_x(node)
     yield _text(x, 40, f"n{node}", "name")
     yield _line(x, 46, x, bottom, "lane")
@@ -77,7 +80,7 @@ def _lane(events: Sequence[Event], node: int, bottom: int) -> Iterator[str]:
 
 
 def _marks(event: Event, row: int) -> Iterator[str]:
-    """Yield the dot or cross for an event, and the arrow for the message that caused it."""
+    """Yield the SVG elements for an event: a dot, or a cross for a crash, and an arrow for its message."""
     x = _lane_x(event.node)
     y = _row_y(row)
     if isinstance(event.cause, Message):

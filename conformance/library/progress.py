@@ -33,7 +33,10 @@ class ProgressFile:
 
 @contextlib.contextmanager
 def watch_progress(cases: Path, show: Callable[[dict[str, str]], object]) -> Generator[None]:
-    """Call `show` regularly from a thread, with the progress of each case that has a directory in `cases`."""
+    """While the context is open, call `show` twice a second with the progress text of each running case.
+
+    `show` runs in a thread, and gets a dict keyed by the names of the cases' directories in `cases`.
+    """
     finished = threading.Event()
 
     def watch() -> None:

@@ -42,7 +42,10 @@ class _CachedResponse(NamedTuple):
 
 
 class ObservedQueries:
-    """Answers or parks `observe` requests, and caches responses so that many observers cost one query."""
+    """Answers `observe` requests, or holds them until the actors that their query read have changed.
+
+    Responses are cached, so that many observers of one query cost a single run of it.
+    """
 
     def __init__(
         self, node: Node, store: Store, clock: LogClock, observers: Observers, runner: QueryRunner
@@ -56,7 +59,7 @@ class ObservedQueries:
         node.on_tick(self._clear_cache)
 
     def answer(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
-        """Answer an `observe` request, or hold it until an observed actor changes.
+        """Answer an `observe` request, or hold it until an observed actor changes. Always return True.
 
         Observers with the same query and context share one response.
         """
@@ -92,7 +95,10 @@ class ObservedQueries:
         return True
 
     def _version_of(self, keys: Keys) -> bytes:
-        """Return an actor's revision or, for several actors, a digest that cannot equal any revision."""
+        """Return a value that changes whenever any of the store keys `keys` is written.
+
+        For one key, that is its revision. For several, it is a digest that cannot equal any revision.
+        """
         if len(keys) == 1:
             return store_keys.version_of(self._store.data.get(keys[0]))
         return _DIGEST_PREFIX + ids.derive(keys, [self._version_of((key,)) for key in keys])
@@ -119,7 +125,7 @@ class ObservedQueries:
             frame.respond(request.id, outcome)
 
     def _respond_if_changed(self, frame: QueuedFrame, request: ObserveRequest, cached: _CachedResponse) -> None:
-        """Send a response, unless the observer already has its version. In that case, park the request."""
+        """Send a response if its version is new to the observer, and otherwise wait for the next change."""
         if cached.version == request.known_version:
             self._park(frame, request, cached.keys)
         else:

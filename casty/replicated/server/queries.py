@@ -31,7 +31,10 @@ type EncodedQuery = tuple[str, bytes, bytes | None]
 
 
 class QueryRunner:
-    """Runs queries against this member's committed state. Callers must first pass a read barrier."""
+    """Runs read-only queries against this member's committed state.
+
+    Callers must first pass a read barrier, which confirms that this state is up to date.
+    """
 
     def __init__(
         self, store: Store, clock: LogClock, executor: Executor, telemetry: Telemetry, forwarder: QueryForwarder

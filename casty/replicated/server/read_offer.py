@@ -19,7 +19,9 @@ STALL_SECONDS: Final = 1.0
 
 
 class ReadOffer:
-    """Tracks whether this member is a follower or learner that clients should read from.
+    """Decides whether this member tells clients that they may send their queries to it.
+
+    It does so while it follows a leader, is ready, and keeps up with the log.
 
     Args:
         host: The member's Raft host.

@@ -1,4 +1,4 @@
-"""The store keys and values of secondary indexes (spec REPLICA-6). Pure.
+"""Defines how secondary indexes are laid out as keys and values in the store (spec REPLICA-6). No I/O.
 
 Key                                Value
 b type 0 index                     the revision of the index's last change, and its `IndexState`
@@ -63,7 +63,7 @@ class IndexState(NamedTuple):
 
 
 class IndexKeys:
-    """Builds the store keys of one index.
+    """Builds the store keys of one secondary index, reads its entries, and computes the writes that change it.
 
     Attributes:
         state: The key of the index's `IndexState`.
@@ -125,7 +125,7 @@ class IndexKeys:
         return changes
 
     def drop_in(self, writes: Writes) -> None:
-        """Add the writes that delete the index."""
+        """Add to `writes` the deletion of this index's state and of all its entries."""
         writes.keys[self.state] = None
         writes.delete_prefix(self.prefix)
 
@@ -143,7 +143,7 @@ def decode_reverse_entry(stored: bytes | None) -> list[bytes]:
 
 
 def stored_indexes(data: OrderedMap, actor_type: str | None = None) -> list[tuple[IndexKeys, IndexState]]:
-    """Return the indexes in a store, either of one actor type or of all types."""
+    """Return the keys and the state of each index in a store, or only of the indexes of `actor_type`."""
     prefix = INDEX_STATES
     if actor_type is not None:
         prefix += f"{actor_type}\0".encode()

@@ -1,4 +1,4 @@
-"""Checks the form of the store's state in a snapshot (spec REPLICA-5) without loading it. Pure.
+"""Checks that the store in a snapshot is well-formed (spec REPLICA-5), without loading it into memory.
 
 A compressed backup can expand to a thousand times its size, and a genuine one may hold values of up to 1 GiB.
 No size limit can tell the two apart, so this module skips over values instead of holding them.

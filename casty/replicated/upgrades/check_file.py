@@ -50,7 +50,10 @@ _LAYOUT_OF_0_5: Final = "0.5/3"
 
 
 class CheckRecord(NamedTuple):
-    """What a data directory remembers about the last version that passed the compatibility check in it."""
+    """The saved result of the last compatibility check that passed in a data directory.
+
+    That check tests whether an application version can decode the stored data.
+    """
 
     storage_id: bytes = b""
     """The storage that the record describes. It says nothing about data that has since replaced it."""
@@ -63,9 +66,10 @@ class CheckRecord(NamedTuple):
 
 
 class CheckFile:
-    """The file in which a member records its last passed compatibility check, and what crashed the check.
+    """The file in which a member records which application version last proved that it can decode its data.
 
-    Until `open` is called, these facts are kept only in memory.
+    It also records which work was running when that check crashed the process. Until `open` is called, these
+    facts are kept only in memory.
     """
 
     def __init__(self) -> None:

@@ -25,14 +25,14 @@ ASK_SECONDS: Final = 10.0
 
 
 class _Report(NamedTuple):
-    """What a peer last reported about its own compatibility check."""
+    """A peer's last reported application version, and whether that version has proved it can read the data."""
 
     app_fingerprint: int | None
     has_passed: bool
 
 
 class PeerVersions(MeshObserver):
-    """Tracks the application version and the readiness of the other members."""
+    """Tracks which application version each other member runs, and asks members which records they can read."""
 
     def __init__(self, host: RaftHost, remote: RemoteMessaging) -> None:
         self.change_count = 0
@@ -118,7 +118,7 @@ class PeerVersions(MeshObserver):
         )
 
     def differing(self, app_fingerprint: int | None) -> tuple[list[NodeId], list[NodeId]]:
-        """Return the members that run another version than this one, and those whose version is unknown."""
+        """Return two lists of node ids: members on another application version, and on an unknown one."""
         different: list[NodeId] = []
         unknown: list[NodeId] = []
         for server in sorted(self.others):
@@ -137,9 +137,9 @@ class PeerVersions(MeshObserver):
     # ------------------------------------------------------------------------------------------- questions
 
     async def ask_for_fingerprints(self, server: ServerId) -> bytes:
-        """Return a peer's encoded fingerprints, or empty bytes if it sends none, as Casty 0.5 does.
+        """Ask a peer for the hashes of its application's classes, and return them still encoded.
 
-        Raises the `CastyError` of a failed request.
+        The result is empty if the peer sends none, as with Casty 0.5. A failed request raises `CastyError`.
         """
         answer = await self._ask(server, keys=[])
         fingerprints = answer.get("fingerprints")

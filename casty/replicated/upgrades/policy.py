@@ -24,7 +24,7 @@ RETRY_FACTOR: Final = 10
 
 
 class Selection(NamedTuple):
-    """Specifies which stored records a compatibility check decodes."""
+    """Specifies which stored records a new application version decodes to prove that it can read its data."""
 
     changes: ChangedClasses | None
     """Selects only the records that these classes affect. None selects every record."""

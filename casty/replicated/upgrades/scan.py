@@ -45,7 +45,9 @@ _QUEUE_ROWS: Final = ROWS + QUEUES.encode()
 
 
 class Scan:
-    """One scan of the store, which counts the decoded and the unreadable records by actor type and kind.
+    """Tries to decode stored records with this application version, and collects those that fail.
+
+    The decoded and the unreadable records are counted by actor type and kind of record.
 
     Jobs and timers can become messages and then dead letters without being decoded, so they are visited in
     that order.
@@ -90,7 +92,7 @@ class Scan:
                 yield from self.read_all(view)
 
     def read_all(self, view: View) -> Iterator[None]:
-        """Decode every record."""
+        """Try to decode every stored record, yielding between steps so that other work can run."""
         jobs = [queue.entries_prefix for queue in StoredQueue.all_in(view.data)]
         for key, _ in self._visit(view, [ACTORS, IDEMPOTENCY, *jobs, TIMERS, OUTBOX, DEAD]):
             yield from self.read_record(view, key)
@@ -128,7 +130,7 @@ class Scan:
                 self._visited_keys += 1
 
     def read_sample(self, view: View, changes: ChangedClasses | None, size: int) -> Iterator[None]:
-        """Look at `size` records of each actor type and kind, and decode those that `changes` affects.
+        """Sample up to `size` records of each actor type and kind, and decode those that use a changed class.
 
         Table rows are sampled as a kind of their own. If `changes` is None, every record counts as affected.
         """

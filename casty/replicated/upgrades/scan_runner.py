@@ -1,4 +1,4 @@
-"""Runs scans of a member's store in short turns, between its other work (ACTOR-96)."""
+"""Runs the scans that test whether stored records can be decoded, between a member's other work (ACTOR-96)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class ScanRunner:
         return now < max(self._last_write_time, self._scheduler.last_traffic_time) + QUIET_SECONDS
 
     def _run_turn(self, view: View, steps: Iterator[None]) -> float | None:
-        """Advance a scan by one scheduler turn. Return the seconds spent, or None if the scan is complete.
+        """Run a scan's next few steps. Return the seconds spent, or None if the scan is complete.
 
         The scan takes only one turn per time slice, because a message needs several slices and would be
         delayed in each.

@@ -51,7 +51,7 @@ def describe_function(function: FunctionType, source: bytes) -> list[object]:
 
 
 class _Definitions:
-    """The functions, constants and imports of one source file."""
+    """An index of the functions, constants and imports in one source file, by name and by line."""
 
     def __init__(self, tree: ast.Module) -> None:
         # Functions and lambdas, by the `co_firstlineno` and `co_name` of their code objects.
@@ -112,7 +112,7 @@ def _bindings_in(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
 
 
 def _names_in(node: object) -> Iterator[str]:
-    """Yield the variables and attributes that occur in a syntax tree."""
+    """Yield the name of every variable and attribute in a syntax tree, except those in annotations."""
     if isinstance(node, ast.Name):
         yield node.id
     elif isinstance(node, ast.Attribute):
@@ -132,7 +132,7 @@ def _dump(node: object) -> str:
 
 
 def _fields_of(node: ast.AST) -> Iterator[tuple[str, list[object]]]:
-    """Yield the fields of a node that affect behavior, each as a list.
+    """Yield the name and the list of values of each field of a syntax tree node that affects behavior.
 
     Empty fields are left out, because new syntax adds fields to existing kinds of nodes.
     """

@@ -33,7 +33,7 @@ REGULAR_COMMAND: Final = 0
 
 
 class Transport(transport.Transport):  # type: ignore[misc]  # the base class is untyped
-    """A transport that reports each outgoing message as an effect."""
+    """A PySyncObj transport that hands each outgoing message to the suite instead of sending it."""
 
     def __init__(self, effects: list[Json]) -> None:
         transport.Transport.__init__(self, None, None, None)
@@ -46,7 +46,7 @@ class Transport(transport.Transport):  # type: ignore[misc]  # the base class is
 
 
 class StateMachine(syncobj.SyncObj):  # type: ignore[misc]  # the base class is untyped
-    """A replicated object that reports each applied command as an effect."""
+    """A PySyncObj replicated object that only reports each applied command to the suite."""
 
     effects: list[Json]
 
@@ -56,7 +56,7 @@ class StateMachine(syncobj.SyncObj):  # type: ignore[misc]  # the base class is 
 
 
 class Node:
-    """One instance of the library, from a `start` request until the next."""
+    """One PySyncObj node with a fake clock and network, whose files are restored from a `start` request."""
 
     def __init__(self, request: Json) -> None:
         self._directory = TemporaryDirectory()
@@ -124,7 +124,7 @@ class Node:
         self._directory.cleanup()
 
     def _save_files(self) -> list[Json]:
-        """Return the effects that store the library's files, or none if the files have not changed."""
+        """Return a write and a sync that copy the library's files to the simulated disk, or [] if unchanged."""
         files = {path.name: path.read_bytes().hex() for path in self._folder.iterdir()}
         if files == self._saved_files:
             return []

@@ -40,7 +40,10 @@ def expect_announced(scripted: ScriptedCluster) -> None:
 
 
 async def wait_for_pre_vote(peer: Peer) -> None:
-    """Wait until `peer` receives a post-formation pre-vote request, whichever side dialed (PEER-13)."""
+    """Wait until the node under test, as a member of a formed cluster, asks `peer` for a pre-vote.
+
+    The request may arrive on a connection that either side dialed (PEER-13).
+    """
     inboxes = (peer.requests, peer.raft.inbox)
     waiting = [asyncio.create_task(inbox.receive("PRE_VOTE_REQUEST", formation=False)) for inbox in inboxes]
     try:

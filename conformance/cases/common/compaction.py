@@ -25,7 +25,9 @@ async def compact(client: Client) -> None:
 async def start_compacted_leader(
     env: CaseEnv, last: int = 5, value: object = None, launch: Launch | None = None
 ) -> tuple[ScriptedCluster, Client]:
-    """Start the node under test as a leader that has compacted its log, while n2 has only entry 1.
+    """Start the node under test as a leader that has compacted its log, so that its peer n2 needs a snapshot.
+
+    n2 has only entry 1.
 
     Args:
         env: The environment of the running case.

@@ -28,7 +28,10 @@ async def request_formation_vote(
 
 
 async def vote_in_formation(scripted: ScriptedCluster) -> None:
-    """Require the node under test to grant n2 a formation pre-vote and vote, which locks its member list."""
+    """Require the node under test to grant the peer n2 a pre-vote and a vote in a new cluster's first election.
+
+    The vote locks the node's member list.
+    """
     n2 = scripted.peers[0]
     if not (
         await request_formation_vote(scripted, n2, pre=True)

@@ -1,4 +1,4 @@
-"""Steps that disturb the connections of a leader under test."""
+"""A test step that resets the connections from the leader under test to a simulated follower."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def acquire_message(
 async def expect_token(
     session: Session, sequence_number: int, request: list[object], above: int, to: str = LEASE
 ) -> int:
-    """Send the acquire message `request` to the lease `to`, and return the token, which must exceed `above`."""
+    """Acquire the lease `to` by sending `request`, and return its fencing token, which must exceed `above`."""
     response = await session.ask(session_message(sequence_number, request, to=to))
     if response.status != "ok" or not isinstance(response.value, int) or response.value <= above:
         raise ExpectationFailed(f"a token above {above} (LEASE-1)", response_text(*response))
@@ -37,5 +37,8 @@ async def expect_token(
 
 
 async def expect_renewal(client: Client, token: int, *, succeeds: bool) -> None:
-    """Renew the test lease with `token`, outside any session, and require the outcome `succeeds`."""
+    """Try to renew the test lease with the fencing token `token`, and require success only if `succeeds`.
+
+    Otherwise, the renewal must be denied. It is sent outside any session.
+    """
     expect_response(await client.request("renew", LEASE, token), ok(succeeds), f"the renewal of token {token}")

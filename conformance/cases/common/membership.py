@@ -1,4 +1,4 @@
-"""Steps that follow a leader's progress through a membership change."""
+"""Test steps that check when the leader under test commits a log entry, such as a membership change."""
 
 from __future__ import annotations
 

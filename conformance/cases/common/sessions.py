@@ -19,7 +19,7 @@ EXPIRED: Final = Response("expired")
 
 
 def ok(reply: object) -> Response:
-    """Return the response that a request gets if it succeeds with `reply`."""
+    """Build the expected response to a request that succeeds with `reply`."""
     return Response("ok", pack(reply))
 
 

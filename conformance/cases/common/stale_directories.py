@@ -17,9 +17,10 @@ ANNOUNCE_SECONDS: Final = 5.0
 
 
 def set_boot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes, int]) -> None:
-    """Set the boot id, revision and boot history that `peer` announces in its next hello (HELLO-10).
+    """Set what the simulated `peer` claims about its restarts in its next hello (HELLO-10).
 
-    `earlier` lists the previous boots as (boot id, first revision) pairs, newest first.
+    `boot` identifies the current run of its process, and `revision` is a counter in its data directory.
+    `earlier` lists the previous runs as (boot id, first revision) pairs, newest first.
     """
     peer.boot_id = boot
     peer.revision = revision
@@ -45,7 +46,7 @@ async def disconnect(peer: Peer) -> None:
 
 
 def latest_hello(scripted: ScriptedCluster) -> Received:
-    """Return the latest hello of the node under test.
+    """Return the hello (handshake frame) that the node under test sent on the last of its peers' connections.
 
     Raises:
         Skip: The hello has no revision, which is an optional field (HELLO-10).
@@ -72,7 +73,7 @@ async def highest_announced_revision(scripted: ScriptedCluster) -> int:
 
 
 async def wait_for_revision(connections: list[Connection], more_than: int, seconds: float) -> int:
-    """Wait up to `seconds` for a peer list that announces a revision above `more_than`, and return it."""
+    """Wait up to `seconds` for the node to announce a storage revision above `more_than`, and return that."""
     for connection in connections:
         for received in connection.inbox.all:
             revision = received.get("revision") if received.kind == "PEER_LIST.peers" else None

@@ -10,7 +10,7 @@ from conformance.outcome import ExpectationFailed
 
 
 async def start_vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluster, Peer]:
-    """Start the node under test with the identity that the golden vectors assume.
+    """Start the node under test with the ids and log that the recorded test frames (golden vectors) assume.
 
     The node is n3. It has the vectors' cluster id, follows n2 in `term`, and its log ends at index 2.
 
@@ -38,7 +38,10 @@ def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed
 
 
 async def expect_untouched(scripted: ScriptedCluster) -> None:
-    """Require that the node still follows n2 in term 1, can vote in term 2, and has no entry after 2."""
+    """Require that the frames sent since `start_vector_cluster` have not changed the node's Raft state.
+
+    It must still follow n2 in term 1, be free to vote in term 2, and have a log that ends at index 2.
+    """
     n1, n2 = scripted.peers
     request = n1.request_vote(0, (0, 0), scripted.members)
     (await n1.ask(request)).expect(term=1, vote_granted=False)

@@ -1,4 +1,7 @@
-"""Cases for cluster ids that are learned after the hellos (PEER-20, MEMBERS-15, HELLO-12)."""
+"""Cases for how a node announces its cluster id, and uses it to choose between peers with one node id.
+
+See PEER-20, MEMBERS-15 and HELLO-12.
+"""
 
 from __future__ import annotations
 

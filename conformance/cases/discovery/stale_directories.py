@@ -23,7 +23,9 @@ from conformance.wire.message import Boot, message
 async def start_after_peer_exited(
     env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
 ) -> tuple[ScriptedCluster, Peer]:
-    """Start the node under test, let n2 announce a boot id and revision to it, and disconnect n2.
+    """Start the node under test, let the peer n2 announce its storage revision, and simulate the exit of n2.
+
+    `boot` is the id of that run of n2's process.
 
     `earlier` lists n2's previous boots as (boot id, first revision) pairs, newest first.
 

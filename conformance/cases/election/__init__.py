@@ -1,1 +1,4 @@
-"""The cases of the group `election`, whose ids start with E."""
+"""Conformance cases for Raft's leader election: candidates, voters and timeouts.
+
+They form the group `election`, whose ids start with E.
+"""

@@ -1,1 +1,4 @@
-"""The cases of the group `membership`, whose ids start with J."""
+"""Conformance cases for adding and removing servers, and for leadership transfer.
+
+They form the group `membership`, whose ids start with J.
+"""

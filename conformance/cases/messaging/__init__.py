@@ -1,1 +1,4 @@
-"""The cases of the group `messaging`, whose ids start with M."""
+"""Conformance cases for sending messages to actors, and for finding and watching them.
+
+They form the group `messaging`, whose ids start with M.
+"""

@@ -1,4 +1,4 @@
-"""The case that sends the golden vectors of values to a live node (VALUE-1)."""
+"""The case that checks that a node echoes every recorded test value (golden vector) unchanged (VALUE-1)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""The cases of the group `model`, whose ids start with Z."""
+"""Conformance cases for random scenarios, which are checked against a model of the spec.
+
+They form the group `model`, whose ids start with Z.
+"""

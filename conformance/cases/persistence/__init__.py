@@ -1,1 +1,4 @@
-"""The cases of the group `persistence`, whose ids start with P."""
+"""Conformance cases for what a node keeps across crashes, power cuts and disk faults.
+
+They form the group `persistence`, whose ids start with P.
+"""

@@ -51,7 +51,10 @@ async def snapshot_replaces_the_log_atomically(env: CaseEnv) -> None:
 
 
 async def _cut_power_during_install(env: CaseEnv, snapshot_index: int) -> None:
-    """Trace a new node while it installs a snapshot, then restart it on each state that a power cut leaves."""
+    """Require a node to keep its old log or the new snapshot, wherever a power cut interrupts the install.
+
+    The node installs the snapshot once under strace, and then restarts on each disk state that could remain.
+    """
     trace_file = env.folder / f"calls-{snapshot_index}.txt"
     scripted = await env.scripted(launch=env.launch(data=f"data-{snapshot_index}"), under=tracing(trace_file))
     node = scripted.node

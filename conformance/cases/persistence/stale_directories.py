@@ -110,7 +110,10 @@ async def boot_list_keeps_the_maximum_length(env: CaseEnv) -> None:
 
 
 def last_revision(hello: Received, boot: bytes) -> int | None:
-    """Return the last revision of an earlier boot according to `hello`, or `None` if it is not listed."""
+    """Return the storage revision at which the node's earlier run `boot` ended, according to its `hello`.
+
+    Return None if the hello does not list that run as an earlier one.
+    """
     listed = list(hello.get("boots") or ())
     for later, earlier in pairwise(listed):
         if earlier.boot_id == boot:

@@ -1,1 +1,4 @@
-"""The cases of the group `replication`, whose ids start with R."""
+"""Conformance cases for how log entries are sent, stored and committed.
+
+They form the group `replication`, whose ids start with R.
+"""

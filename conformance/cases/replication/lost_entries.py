@@ -13,7 +13,7 @@ from conformance.outcome import ExpectationFailed, Unsupported
 
 
 async def expect_lost_log_detected(scripted: ScriptedCluster, peer: Peer) -> None:
-    """Restart `peer` without its log, and require the leader to disconnect it (LEADER-10)."""
+    """Restart the follower `peer` as if it had lost its log, and require the leader to drop it (LEADER-10)."""
     received = await restart_follower(scripted, peer)
     if not 0 < received["prev_log_index"] <= peer.stored:
         wanted = f"AppendEntries after an entry from 1 to {peer.stored}, which {peer.node_id} has acknowledged"

@@ -1,1 +1,4 @@
-"""The cases of the group `requests`, whose ids start with Q."""
+"""Conformance cases for client requests: sessions, reads, leases, jobs and the change feed.
+
+They form the group `requests`, whose ids start with Q.
+"""

@@ -226,7 +226,9 @@ async def reader_and_leader_are_not_a_quorum_of_five(env: CaseEnv) -> None:
 
 
 async def _connect_reader(scripted: ScriptedCluster, peer: Peer) -> Client:
-    """Open a connection for the asks of `peer`, and then make all peers stop answering the leader.
+    """Return a client through which the follower `peer` can ask the leader for read indexes.
+
+    All peers also stop answering heartbeats, so that the leader cannot confirm a read through them.
 
     Raises:
         Unsupported: The node has no actor `$log`.
@@ -241,7 +243,10 @@ async def _connect_reader(scripted: ScriptedCluster, peer: Peer) -> Client:
 
 
 def _request_read_index(client: Client, reader: object) -> int:
-    """Ask `$log` for a read index, with the field `reader` unless that is None. Return the id of the ask."""
+    """Ask the leader's `$log` actor for a read index, and return the request's id without waiting.
+
+    `reader`, unless it is None, names the follower that asks and the term that it confirms.
+    """
     return client.send_ask("$log", {"op": "read"} if reader is None else {"op": "read", "reader": reader})
 
 

@@ -1,1 +1,4 @@
-"""The cases of the group `services`, whose ids start with K."""
+"""Conformance cases for the test actors, such as `$kv`, and for the store format.
+
+They form the group `services`, whose ids start with K.
+"""

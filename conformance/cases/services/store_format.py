@@ -1,4 +1,4 @@
-"""The case for the format of the replicated store (FORMAT-3)."""
+"""The case that checks that a node exits when an unsupported store format is activated (FORMAT-3)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""The cases of the group `snapshot`, whose ids start with S."""
+"""Conformance cases for compacting the log, and for sending and installing snapshots.
+
+They form the group `snapshot`, whose ids start with S.
+"""

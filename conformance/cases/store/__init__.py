@@ -1,1 +1,4 @@
-"""The cases of the group `store`, whose ids start with V."""
+"""Conformance cases for any replicated store, which is tested as a black box.
+
+They form the group `store`, whose ids start with V.
+"""

@@ -73,7 +73,7 @@ def error_message(output: str) -> str:
 
 
 def last_output_clause(lines: Sequence[str]) -> str:
-    """Format an excerpt as a clause to append to a failure message. Return "" if the excerpt is blank.
+    """Format a process's output `lines` as "; its last output: ...", or return "" if they are blank.
 
     Only the first frame of a backtrace is kept, so that the others do not bury the message.
     """
@@ -114,7 +114,7 @@ def _find_last_error(lines: Sequence[str]) -> int | None:
 
 
 def _is_error_line(line: str) -> bool:
-    """Return whether a line that precedes a stack frame starts a new report, rather than continuing one."""
+    """Return whether a line just before a stack frame is an error message, not part of an ongoing backtrace."""
     return _is_unindented(line) and not _STACK_FRAME.match(line) and not line.startswith(_JAVA_CAUSE)
 
 
