@@ -26,7 +26,9 @@ class ForeignEntryError(UnusableStorageError):
 
 
 class Bucket(Protocol):
-    """Folders of objects, named `FOLDER/OBJECT`. An object appears whole or not at all, and never changes.
+    """The interface to an archive's storage, which is a local directory or object storage such as S3.
+
+    Objects are named `FOLDER/OBJECT`. An object appears whole or not at all, and never changes.
 
     Every method blocks, and raises OSError if it fails. A write that raises may still have taken effect.
     Error messages never contain credentials. A directory raises ForeignEntryError for a folder that is not a
@@ -44,18 +46,18 @@ class Bucket(Protocol):
         ...
 
     def names(self, folder: str = "") -> list[str]:
-        """Return the sorted names of a folder's objects, or by default, of the folders.
+        """Return the sorted names of the objects in `folder`, or of all folders if `folder` is omitted.
 
         A folder that does not exist is empty. An empty folder may be listed, even after its removal.
         """
         ...
 
     def remove(self, folder: str) -> None:
-        """Remove a folder, beginning with the objects whose names sort first."""
+        """Delete a folder and all its objects, beginning with the object whose name sorts first."""
 
 
 def open_bucket(url: str) -> Bucket:
-    """Return the bucket at a URL or a directory's path, without accessing it.
+    """Return a `Bucket` for an object storage URL or a local directory's path, without accessing it.
 
     Raises:
         ValueError: The URL or path is invalid.
@@ -68,9 +70,10 @@ def open_bucket(url: str) -> Bucket:
 
 
 class Folder:
-    """A bucket in a directory. The directory must exist, because creating it would hide a missing mount.
+    """Stores an archive's objects as files in a local directory. It implements `Bucket`.
 
-    The directory's own path may be a symbolic link, but no link inside it is followed (ACTOR-129).
+    The directory must exist, because creating it would hide a missing mount. Its own path may be a symbolic
+    link, but no link inside it is followed (ACTOR-129).
     """
 
     def __init__(self, path: Path, disk: Disk | None = None) -> None:
@@ -138,10 +141,10 @@ class Folder:
             root.remove_subdirectory(folder)
 
     def copy_file_owner(self, folder: str, model: str | None) -> None:
-        """Give a folder that root has created to the user of the folder `model`, or else of the archive.
+        """If running as root, `chown` a root-owned `folder` and its files to the owner of the folder `model`.
 
-        Files are private to their creator, so a node could not otherwise read what an operator's command has
-        stored. Does nothing unless this process runs as root.
+        If `model` is None or cannot be opened, use the owner of the archive's directory. Files are private to
+        their creator, so a node could not otherwise read what an operator's command has stored.
         """
         is_root = sys.platform != "win32" and os.geteuid() == 0
         if not is_root:
@@ -172,7 +175,7 @@ class Folder:
 
 
 def _remove_files(directory: DirectoryHandle) -> None:
-    """Remove all entries except subdirectories, and then raise FileTypeError if there is one of those."""
+    """Delete every file and link in a directory. Afterward, raise FileTypeError if it has a subdirectory."""
     refusal: FileTypeError | None = None
     for name in directory.names():
         try:

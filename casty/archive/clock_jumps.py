@@ -59,7 +59,7 @@ class ClockReading(NamedTuple):
 
 
 def readings_among(names: Iterable[str]) -> list[ClockReading]:
-    """Parse the clock readings that are stored as file names in a backup chain's folder."""
+    """Parse the file names of the form `clock-REAL-CLUSTER`, which record clock jumps, and ignore the rest."""
     matches = (_NAME.fullmatch(name) for name in names)
     return [ClockReading(int(match[1]), int(match[2])) for match in matches if match]
 

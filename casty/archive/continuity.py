@@ -46,10 +46,10 @@ def is_stopped_by_conflict(listing: Listing, cluster: str, verdicts: Verdicts) -
 
 
 def choose_lineage(listing: Listing, cluster: str, verdicts: Verdicts, previous: str | None) -> str | None:
-    """Return the lineage for a leader's backup chains, or None if the leader must begin a new one.
+    """Return the label (lineage) to put in the names of a leader's backups, or None if it needs a new one.
 
-    A lineage is the part of a chain's name that tells diverged copies of one cluster apart. An archive has
-    several only if Casty 0.5 has forked it.
+    The label tells diverged copies of one cluster apart. It is `main`, unless Casty 0.5 has archived several
+    such copies side by side.
 
     `verdicts` says whether the newest complete chain of each lineage matches the leader's log, and `previous`
     is the lineage that this process last chose, if any.

@@ -94,7 +94,7 @@ class Expiry:
     async def _find_kept(
         self, listing: Listing, candidates: Iterable[Chain], usable: Collection[Chain]
     ) -> list[Chain]:
-        """Return the chains of earlier archive owners that must never expire.
+        """Return the backups that must never expire, because they hold the last data of a former owner.
 
         To save requests, only the owners of the chains in `candidates` are examined.
         """

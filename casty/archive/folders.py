@@ -22,7 +22,10 @@ class ChainFolders:
         self._log = log
 
     async def names(self, chain: Chain) -> list[str] | None:
-        """Return the file names in a backup chain's folder, or None if it is a link or a file instead."""
+        """Return the file names in one backup's folder.
+
+        If the folder has been replaced by a link or a file, log a warning and return None.
+        """
         try:
             return await self._calls.run(partial(self._bucket.names, chain.name))
         except ForeignEntryError as error:

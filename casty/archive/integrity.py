@@ -22,7 +22,7 @@ from casty.raft.types import Entry, EntryKind, Index
 
 
 class _KnownLog:
-    """A summary of the log segments of one backup chain that this process has written or read."""
+    """The lengths and total size of the log files of one backup that this process has written or read."""
 
     def __init__(self) -> None:
         self.lengths: dict[Index, int] = {}
@@ -52,9 +52,9 @@ class ChainChecker:
             log.has_write = log.has_write or any(map(_is_write, entries))
 
     def has_write(self, position: Position) -> bool | None:
-        """Return whether any data has changed since the backup of the chain that ends at `position`.
+        """Return whether the log that was archived after a backup, up to `position`, changes any data.
 
-        Lease renewals do not count. The result is None if the segments that were seen so far cannot tell.
+        Lease renewals do not count. Return None if no change has been seen, but part of that log is unread.
         """
         log = self._logs.get(position.chain, _KnownLog())
         if log.has_write:
@@ -87,5 +87,5 @@ class ChainChecker:
 
 
 def _is_write(entry: Entry) -> bool:
-    """Return whether an entry changes any data. The no-op of an election does not."""
+    """Return whether a log entry is a command other than a lease renewal, and so may change data."""
     return entry.kind is EntryKind.COMMAND and not is_renewal(entry)

@@ -183,7 +183,7 @@ class ObjectStorage:
         return sorted(path.rpartition("/")[2] for path in paths)
 
     def remove(self, folder: str) -> None:
-        """Remove a folder, beginning with the name that sorts first."""
+        """Delete all objects in a folder, beginning with the one whose name sorts first."""
         paths = [f"{folder}/{name}" for name in self.names(folder)]
         # A bulk deletion has no order, so the first object gets a request of its own.
         for batch in (paths[:1], paths[1:]):
@@ -236,7 +236,7 @@ def _is_failure(error: BaseException) -> bool:
 
 
 def _is_panic(error: BaseException) -> bool:
-    """Return whether an error is a Rust panic, which is not an `Exception` and cannot be imported.
+    """Return whether an error is a Rust panic. Its class cannot be imported, so this compares the name.
 
     obstore panics if an endpoint or an access key has a character that HTTP forbids, such as a newline.
     """

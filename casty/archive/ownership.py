@@ -34,7 +34,7 @@ _CONFLICT: Final = "the archive has another history with this cluster's id"
 
 
 class NotOwnerError(UnusableStorageError):
-    """This member must not write to the archive until an operator has decided who owns it."""
+    """Raised if a member must not write to the archive until an operator decides which cluster owns it."""
 
 
 class Ownership:
@@ -159,9 +159,9 @@ class Ownership:
         self._expected.add(chain)
 
     def choose_lineage(self, listing: Listing, verdicts: Verdicts) -> str:
-        """Return the lineage to put in the names of this leader's backup chains, which is usually `main`.
+        """Choose, remember and return the label (lineage) in the names of this leader's backups.
 
-        A lineage is a label with which Casty 0.5 kept the backups of a cluster and of its clones apart.
+        It is `main`, unless Casty 0.5 has used labels to keep the backups of a cluster and of its clones apart.
         `verdicts` says whether the newest complete chain of each lineage matches this leader's log.
         """
         lineage = continuity.choose_lineage(listing, self.member.cluster, verdicts, self._lineage)

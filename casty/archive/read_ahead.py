@@ -21,7 +21,7 @@ MAX_DOWNLOADS: Final = 16
 
 
 def read_ahead(bucket: Bucket, names: Iterable[str]) -> Iterator[Iterator[bytes]]:
-    """Yield the chunks of each named object in order, as `Bucket.read` would.
+    """For each name in order, yield an iterator over that object's chunks, as `Bucket.read` returns it.
 
     The first chunks of the following objects are downloaded in the background. An object that cannot be read
     raises only when its turn comes, so it does not affect a caller that stops earlier.
@@ -53,7 +53,7 @@ class _Download:
             self._chunks = chain([first], chunks)
 
     def chunks(self) -> Iterator[bytes]:
-        """Wait for the thread, and return all chunks of the object."""
+        """Return an iterator over the object's data, starting over if the background download has failed."""
         self._thread.join(STALL_SECONDS)
         if self._chunks is None:
             # On a slow link, a request may have timed out only because it competed with the others.

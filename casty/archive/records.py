@@ -171,7 +171,10 @@ class OwnerRecords:
         return tuple(timelines)
 
     def _read_timeline(self, number: int) -> Timeline | None:
-        """Read the archive's ownership record with this number, or return None if only its folder exists."""
+        """Read the record of which cluster owned the archive in the period `number`, or None if it is missing.
+
+        A damaged record gives a `Timeline` whose `damage` says what is wrong.
+        """
         name = _record_name(number)
         try:
             return _decode_timeline(number, self._read(name))
@@ -183,9 +186,10 @@ class OwnerRecords:
             return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
 
     def _find_stored_histories(self, listing: Listing) -> dict[int, frozenset[History]]:
-        """Return which clusters and lineages have a backup or log segment in the archive, by timeline number.
+        """Map the number of each period of ownership to the clusters that stored data in the archive during it.
 
-        To save requests, this lists as few chains as possible.
+        Copies of a cluster that Casty 0.5 has labeled count separately. To save requests, this lists as few
+        folders as possible.
         """
         known = self._chains_with_data.intersection(listing.chains)
         stored: dict[int, frozenset[History]] = {}

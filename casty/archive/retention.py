@@ -35,9 +35,9 @@ def newest_chains(usable: Collection[Chain], days: int) -> list[Chain]:
 
 
 def needed_chains(usable: Collection[Chain], now: int, days: int) -> list[Chain]:
-    """Return the backup chains that must be retained, oldest first, among the intact ones in `usable`.
+    """Return the backups in `usable` that a restore to any time in the last `days` days needs, oldest first.
 
-    They include the last chain from before the retention period, which a restore to its start needs.
+    They include the last backup from before that period, and always at least the newest `days` backups.
     """
     ordered = sorted(usable)
     old = [chain for chain in ordered if chain.time <= _start_of_period(now, days)]

@@ -67,9 +67,9 @@ def select(listing: Listing, spans: Sequence[Span], target: Target) -> tuple[Spa
 
 
 def _timeline_at(listing: Listing, spans: Sequence[Span], target: Target) -> Timeline:
-    """Return the timeline of the cluster that owned the archive at the time or index in `target`.
+    """Return the period of ownership (timeline) that contains the time or log index in `target`.
 
-    If `target` selects no time, index or chain, this is the current timeline.
+    If `target` only names backups, use the newest of them. If it selects nothing, return the current period.
     """
     if target.until is not None:
         begun = [span for span in spans if span.chain.time <= target.until]

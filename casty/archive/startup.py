@@ -40,7 +40,10 @@ _POLL_SECONDS: Final = 0.1
 
 
 class StartupCheck:
-    """Checks the archive when a member starts. Call `before_open`, `after_open` and `start` in that order."""
+    """Keeps a new or restored cluster from starting if its archive holds another cluster's data.
+
+    A starting member calls `before_open`, `after_open` and `start` in that order.
+    """
 
     def __init__(self, host: RaftHost, url: str) -> None:
         self._host = host

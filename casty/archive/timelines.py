@@ -118,7 +118,7 @@ class Listing:
         return [chain for chain in self.chains if self.timeline_of(chain) == timeline]
 
     def histories_of(self, timeline: Timeline) -> frozenset[History]:
-        """Return the cluster id and lineage of each log that was archived during `timeline`.
+        """Return the clusters, or labeled copies of one, whose logs were archived in one period of ownership.
 
         The recorded owner's log is included even before it has a backup. There are several logs only if Casty
         0.5 wrote them, or a chain was begun while the owner was changing.
@@ -129,9 +129,10 @@ class Listing:
         return stored | {History(timeline.owner.cluster, MAIN)}
 
     def lineages_of(self, cluster: str) -> set[str]:
-        """Return the lineages in the names of a cluster's backup chains, under the archive's current owner.
+        """Return the labels (lineages) in the names of a cluster's backups since the last change of owner.
 
-        There are several only if Casty 0.5 has archived diverged copies of the cluster.
+        The usual label is `main`. There are several only if Casty 0.5 has archived diverged copies of the
+        cluster, and none if the cluster has no data here and is not the recorded owner.
         """
         return {history.lineage for history in self.histories_of(self.current) if history.cluster == cluster}
 
@@ -140,7 +141,7 @@ class Listing:
         return timeline.number in self.conflicts
 
     def is_outlived(self, timeline: Timeline) -> bool:
-        """Return whether a timeline's owner was seen running after it had been replaced."""
+        """Return whether the cluster that owned the archive in `timeline` was seen running afterward."""
         return timeline.number in self.outlived
 
     def is_ambiguous(self, timeline: Timeline) -> bool:
@@ -153,10 +154,10 @@ class Listing:
 
 
 def may_write(listing: Listing, cluster: str) -> bool:
-    """Return whether a cluster may write to an archive.
+    """Return whether a cluster may write to an archive. If an owner is recorded, only that cluster may.
 
-    Without a recorded owner, every cluster that has stored data may. Casty 0.5 allowed several, and an upgrade
-    must not stop the backups of the one that matters.
+    Otherwise, any cluster may if the archive is empty, or if it already has data there. Casty 0.5 allowed
+    several writers, and an upgrade must not stop the backups of the one that matters.
     """
     owner = listing.current.owner
     if owner is not None:

@@ -151,7 +151,10 @@ def _resolvable_parts(annotation: object, scope: _Scope) -> Iterator[object]:
 
 
 def _components(annotation: object) -> list[object]:
-    """Split a generic type or a union into its origin and arguments. A string annotation yields strings."""
+    """Split a generic type or a union into its parts, as `list[int]` into `[list, int]`.
+
+    The parts of a string annotation are strings. An annotation without parts gives an empty list.
+    """
     if isinstance(annotation, ForwardRef):
         return [annotation.__forward_arg__]
     if (origin := typing.get_origin(annotation)) is not None:

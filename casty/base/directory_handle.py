@@ -72,11 +72,11 @@ class DirectoryHandle:
         return DirectoryHandle(self._path / name, fd)
 
     def open_file(self, name: str) -> int:
-        """Open a regular file for `Disk.read_at`. Raise FileTypeError if the entry is anything else."""
+        """Open a regular file for reading and return its descriptor. Raise FileTypeError for any other type."""
         return descriptors.claim(self._open(name, stat.S_IFREG))
 
     def create_file(self, name: str) -> int:
-        """Create a file that only its owner can access, for `Disk.write`.
+        """Create a file that only its owner can access, and return a descriptor for writing to it.
 
         Raises FileExistsError if the name is taken, even by a dangling symbolic link.
         """
@@ -91,7 +91,7 @@ class DirectoryHandle:
             os.mkdir(path, 0o700, dir_fd=dir_fd)
 
     def link(self, old: str, new: str) -> None:
-        """Give a file a second name. Raise FileExistsError if that name is taken."""
+        """Create `new` as a hard link to the file `old`. Raise FileExistsError if that name is taken."""
         source, dir_fd = self._locate(old)
         target, _ = self._locate(new)
         try:
@@ -141,7 +141,10 @@ class DirectoryHandle:
         return native.locate(self._path, self._fd, name)
 
     def _open(self, name: str, file_type: int) -> int:
-        """Open an entry that must have the given type, which is `stat.S_IFREG` or `stat.S_IFDIR`."""
+        """Open a file or subdirectory without following links, and return its descriptor.
+
+        Raises FileTypeError unless it has the type `file_type`, which is `stat.S_IFREG` or `stat.S_IFDIR`.
+        """
         with self._naming_errors(name):
             path, dir_fd = self._locate(name)
             # Merely opening a device can have an effect, so look first. The entry may still be replaced

@@ -40,7 +40,10 @@ if sys.platform != "win32":
     # ------------------------------------------------------------------------------------------------- files
 
     def open_file(path: str | Path, flags: int) -> int:
-        """Open a binary file, which can still be renamed or removed. A new file is private to its owner."""
+        """Open a file like `os.open`, and return its descriptor. A new file is private to its owner.
+
+        Even on Windows, the file is binary, and can be renamed or removed while it is open.
+        """
         return os.open(path, flags, 0o600)
 
     def open_write_through(path: Path) -> int:
@@ -58,7 +61,7 @@ if sys.platform != "win32":
     """`write_at(fd, data, offset)` returns the number of bytes written. Only one thread may use `fd`."""
 
     def evict_from_cache(fd: int, offset: int, size: int) -> None:
-        """Make the next read of a range come from the drive. Only Linux can do so."""
+        """Drop a byte range from the page cache, so that it is next read from the drive. Only Linux does so."""
         if sys.platform == "linux":
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
 
@@ -66,7 +69,7 @@ if sys.platform != "win32":
     _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 
     def sync(fd: int) -> None:
-        """Make a file survive a power failure."""
+        """Flush a file's data and metadata to the drive, so that they survive a power failure."""
         if _FULL_SYNC is None:
             os.fsync(fd)
         else:
@@ -94,7 +97,7 @@ if sys.platform != "win32":
     # ------------------------------------------------------------------------------------------- directories
 
     def open_directory(path: Path) -> int:
-        """Open a directory for `lock` and `sync_directory`."""
+        """Open a directory, and return a descriptor with which to lock or sync it."""
         return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
 
     def sync_directory(fd: int) -> None:
@@ -102,7 +105,7 @@ if sys.platform != "win32":
         sync(fd)
 
     def hold_directory(path: Path) -> int:
-        """Open a directory for `locate`, which then reaches its entries even if its path is replaced."""
+        """Open a directory, and return a descriptor that reaches its entries even if its path is replaced."""
         return open_directory(path)
 
     def locate(directory: Path, fd: int, name: str) -> tuple[str, int | None]:
@@ -337,7 +340,10 @@ else:
                 raise
 
     def _replace_open_file(old: Path, new: Path) -> bool:
-        """Try to replace a file that is open, which `os.replace` refuses to do. This needs NTFS."""
+        """Rename `old` to `new` even though `new` is open, and return whether that succeeded.
+
+        `os.replace` refuses to do so. This needs NTFS.
+        """
         sharing = _FILE_SHARE_READ_WRITE | _FILE_SHARE_DELETE
         handle = _kernel32.CreateFileW(str(old), _DELETE, sharing, None, _DISPOSITIONS[0], 0, None)
         if handle == _INVALID_HANDLE_VALUE:

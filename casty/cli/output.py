@@ -55,7 +55,7 @@ def format_text(text: str, stream: TextIO, *, margin: int = 0) -> str:
 
 
 def escape(line: str, stream: TextIO) -> str:
-    """Return a line as `stream` will show it, without unprintable characters or any that it cannot encode.
+    """Return `line` with replacements for the characters that are unprintable or that `stream` cannot encode.
 
     The replacements are longer than the originals, so they must be made before anything is measured.
     """

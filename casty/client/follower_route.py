@@ -1,4 +1,4 @@
-"""Sends a client's queries and observers to a follower (spec CLIENT-8).
+"""Sends a client's reads (queries and `observe` requests) to a follower, not the leader (spec CLIENT-8).
 
 The choice of member never affects correctness. A read is sent only after the client's earlier messages have
 finished, and every member passes a read barrier before it answers. An observer has one request in flight at a

@@ -14,7 +14,7 @@ from casty.replicated.leases.client import Lease
 
 
 class ClusterHandle(Protocol):
-    """A way to call a cluster: either a `DistributedActorSystem` or a `Client`.
+    """The methods for calling a cluster that both `DistributedActorSystem` and `Client` have.
 
     Use this protocol to annotate code that calls actors or runs jobs. That code then type-checks whether it
     gets its handle from `embedded` or from `connect`. Both classes document each method in full, including

@@ -52,7 +52,7 @@ class MonitorService(Service):
             ctx.reply([failure._asdict() for failure in failure_log.select(failure_id)])
 
     def _is_member(self, asker: Asker | None) -> bool:
-        """Return whether the caller is in the cluster's configuration.
+        """Return whether a request comes from a remote node that is in the cluster's Raft configuration.
 
         The role `member` is not enough. Hosts of distributed actors have it, as does any peer without TLS.
         """

@@ -23,7 +23,7 @@ POLL_SECONDS: Final = 0.02
 
 
 def is_needed_for_quorum(view: View) -> bool:
-    """Return whether the cluster would lose its quorum if this voter exited now.
+    """Return whether the cluster has a quorum now, but would lose it if this voter exited.
 
     Voters that have announced their own shutdown are not counted on to stay.
     """
@@ -109,7 +109,7 @@ class QuorumGuard:
         return self._events.view(include_cli=False)
 
     def _tables(self) -> list[ShardTable]:
-        """Return the shard tables in this member's store, or none if Raft is not running."""
+        """Return the tables that assign distributed actors to nodes, or none if Raft is not running."""
         node = self._raft_host.node
         if not node.start_finished.is_set() or node.failure.error is not None:
             return []

@@ -37,7 +37,7 @@ class _ExportError(Exception):
 
 
 def run_export(arguments: argparse.Namespace) -> int:
-    """Export a backup, print a summary, and return the exit status."""
+    """Write a backup's actors to a new SQLite file, print a summary, and return the exit status."""
     try:
         target = parse_target(arguments.backup, arguments)
         source = absolute(arguments.backup, "the backup") if target is None else open_bucket(arguments.backup)

@@ -1,4 +1,4 @@
-"""Decides how an export stores a column, from the values that it will hold (ACTOR-123). Pure.
+"""Chooses the SQLite type of an exported column, from the values that it will hold (ACTOR-123). Does no I/O.
 
 SQLite compares values of different types without an error: any text is greater than any number, and an
 integer equals the text of a key only if its column is declared numeric. See "Datatypes In SQLite", section 4.
@@ -58,7 +58,7 @@ class Column:
 
     @property
     def declared_type(self) -> str:
-        """The column's type in SQL, or an empty string for a column that converts nothing."""
+        """The column's SQL type: INTEGER, REAL, NUMERIC, or "" if SQLite must not convert its values."""
         if self._has_numeric_text and not self._has_amounts:
             return ""
         if self._has_floats:
@@ -79,7 +79,7 @@ class Column:
         return (self._has_integers or self._has_floats) and self._has_non_numbers and not self._has_amounts
 
     def cells(self, stored: bytes | None) -> list[Cell]:
-        """Convert an encoded value to its SQLite cell, plus a lossless one if the column loses information.
+        """Convert an encoded value to `[cell]`, or to `[cell, exact_cell]` if the column loses information.
 
         `stored` is None for an actor that lacks the attribute.
         """

@@ -235,9 +235,10 @@ def _quoted(name: str) -> str:
 def _create_tables(
     database: sqlite3.Connection, actor_types: Sequence[_ActorType], summary: Summary
 ) -> dict[str, _InsertStatements]:
-    """Create the tables, fill the catalog, and add the columns that need an explanation to `summary`.
+    """Create the export's empty SQL tables, and return the INSERT statements of each actor type, by name.
 
-    Returns the INSERT statements of each actor type, by name.
+    This also fills the `_attributes` table, which maps attributes to columns, and adds to `summary` the columns
+    that lose information or mix numbers with other values.
     """
     limits = (sqlite3.SQLITE_LIMIT_COLUMN, sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
     width_max = min(map(database.getlimit, limits)) - 1  # the key takes one column

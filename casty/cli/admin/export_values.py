@@ -1,4 +1,4 @@
-"""Converts stored values to SQLite values, without the application's classes. Pure.
+"""Converts stored values to SQLite values, without the application's classes. Does no I/O.
 
 A value has two forms. Its *query form* compares and sorts in SQL as the value does in Python, but may be
 rounded or lack a time zone. Its *exact form* loses nothing, but is text wherever SQLite has no matching type.
@@ -244,7 +244,7 @@ class _QueryConverter(_Converter):
 
 
 def _format_in_utc(local: datetime, offset: timedelta) -> str:
-    """Format a local time in UTC, as SQLite's `datetime` function does, so that the texts sort by instant."""
+    """Convert a local time to UTC and format it like SQLite's `datetime`, so that the texts sort by instant."""
     try:
         return (local - offset).isoformat(" ")
     except OverflowError:

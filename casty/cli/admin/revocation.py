@@ -15,7 +15,7 @@ from casty.network.x509 import Caller, Certificate, read_pem
 
 
 def revocations_in(ca_file: Path) -> dict[str, str]:
-    """Map the hash of each key that the CA file revokes to its line. A missing file revokes nothing."""
+    """Return the revocation lines in a CA file, by the hash of the revoked key. A missing file has none."""
     if not ca_file.exists():
         return {}
     try:
@@ -25,7 +25,7 @@ def revocations_in(ca_file: Path) -> dict[str, str]:
 
 
 def with_revocations(lines: Iterable[str], pem: bytes) -> bytes:
-    """Return the contents of a CA file that revokes the keys in `lines`.
+    """Return the contents of a CA file: the revocation `lines`, followed by the certificates in `pem`.
 
     The lines come first, so that a node that reads a half-copied file never finds a CA without them.
     """
@@ -90,7 +90,10 @@ def member_warning(folder: Path, key_hashes: Collection[str]) -> str | None:
 
 
 def add_revocations(ca_file: Path, keys: Mapping[str, str]) -> bytes:
-    """Return the contents of the CA file with a line for each of the `keys` that it does not revoke yet."""
+    """Return new contents for the CA file that also revoke `keys`, without writing the file.
+
+    `keys` maps each key's hash to its certificate's name. Keys that are already revoked get no second line.
+    """
     revoked = revocations_in(ca_file)
     lines = [format_revocation(key_hash, name) for key_hash, name in keys.items() if key_hash not in revoked]
     return with_revocations(lines, ca_file.read_bytes())

@@ -31,7 +31,7 @@ _GAP: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class TextTable:
-    """A table for a terminal, a file or a pipe."""
+    """A table of text in a command's output, which `format` lays out to fit the terminal's width."""
 
     cells: Sequence[Sequence[str]]
     """The header, followed by the rows. The text may be untrusted."""
@@ -53,7 +53,10 @@ class TextTable:
         return "\n\n".join(self._format_columns(cells, group, stream) for group in groups)
 
     def _group_columns(self, widths: Sequence[int], available: int) -> list[list[int]] | None:
-        """Return the column numbers of each table to print, or None if even the narrowest ones are too wide."""
+        """Fit the table into the `available` width by dropping optional columns, or else by splitting it.
+
+        Return the column numbers of each table to print, or None if even the narrowest ones are too wide.
+        """
 
         def fits(columns: Sequence[int]) -> bool:
             return sum(widths[column] + _GAP for column in columns) - _GAP <= available

@@ -88,7 +88,7 @@ class _RecordWriter(io.RawIOBase):
         return len(chunk)
 
     def end_record(self) -> None:
-        """Write the pending text as a record, unless it is blank."""
+        """Write the buffered text as one JSON log record, unless it is blank, and clear the buffer."""
         pending, self._pending = self._pending, bytearray()
         text = pending.decode(errors="backslashreplace").rstrip()
         if text:
@@ -116,7 +116,11 @@ def _log_unraisable(failure: sys.UnraisableHookArgs) -> None:
 
 
 def _report_exit(formatter: logging.Formatter, text: str) -> None:
-    """Write why a blocked process exits, with the stack of each thread. Takes no lock and reads no file."""
+    """Write a JSON record to standard error with `text` and the stack of each thread.
+
+    The watchdog calls this before it exits a process whose event loop is stuck, so it takes no lock and reads
+    no file.
+    """
     lines: list[str] = []
     for thread_id, top in loop_watchdog.frames_of_threads().items():
         lines.append(f"Thread {thread_id:#x} (most recent call first):")

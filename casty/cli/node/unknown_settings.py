@@ -1,4 +1,4 @@
-"""Decides what to do about a configuration key or a `CASTY_` variable that is not a setting. Pure.
+"""Decides what to do about a configuration key or a `CASTY_` variable that is not a setting. Does no I/O.
 
 An unknown name is normally only a warning, because a node that was rolled back meets the settings of a newer
 version. The exception is a near miss of an unset critical setting: the node would run without its backup,
@@ -79,11 +79,11 @@ def unknown_variables(environment: Mapping[str, str], names: Mapping[str, str]) 
 
 
 def unknown_keys(file: str, content: Mapping[str, object], names: Mapping[str, str]) -> Iterator[UnknownName]:
-    """Yield the non-empty keys of a configuration file that are not settings.
+    """Yield the keys of a configuration file that have a value but are not settings.
 
-    Settings are flat, so an object under an unknown key is searched for what they would be if they were
-    nested, as in `{"tls": {"cert": ...}}` or `{"storage": {"archive": ...}}`. Nested keys that resemble no
-    setting are part of the value, and are not shown.
+    Settings are flat, but a user may nest them, as in `{"tls": {"cert": ...}}`. So if keys inside an unknown
+    key resemble settings, those are yielded instead. Other nested keys are part of the value, and are not
+    shown.
     """
     for key, value in content.items():
         if key in names or value in (None, ""):
