@@ -1,4 +1,4 @@
-"""What a developer does in the first hour, with real processes, files and sockets.
+"""Smoke tests of what a new user tries first, such as the README's examples, on real processes and files.
 
 Every test here must pass on Linux, macOS and Windows, so none may use the `platforms` marker. Other tests cover
 the same features in depth, but rely on signals, /proc or simulated I/O.
@@ -131,7 +131,9 @@ def test_demo_loses_nothing() -> None:
 
 
 async def test_killed_application_loses_no_acknowledged_write() -> None:
-    """[ACTOR-98]"""
+    """[ACTOR-98] After each of three kills, an embedded node's counter has every acknowledged increment, and at
+    most one more.
+    """
     stored = 0
     for _ in range(3):
         with start_python("-c", "from tests.smoke.counter import count; count()") as application:
@@ -153,7 +155,10 @@ async def test_directory_in_use_is_refused_without_disturbing_its_owner() -> Non
 
 
 async def increment_counters(directory: str, *, expected: int, **options: Any) -> None:
-    """Increment 200 counters, which do not all fit in the store's memory, and take a snapshot."""
+    """Increment 200 counters in an embedded node, check that each reaches `expected`, and take a snapshot.
+
+    The counters do not all fit in the store's memory.
+    """
     async with casty.embedded(directory, setup, max_store_size=4 << 20, kept_entries=0, **options) as system:
         for first in range(0, 200, 20):
             totals = await asyncio.gather(*(add(system, 1, key=key) for key in range(first, first + 20)))
@@ -162,7 +167,10 @@ async def increment_counters(directory: str, *, expected: int, **options: Any) -
 
 
 def test_data_survives_compaction_restore_and_export(caplog: pytest.LogCaptureFixture) -> None:
-    """Casty removes and renames files that it has open, which Windows forbids by default."""
+    """Counters keep their totals through snapshots, a restore and an export, and old files are removed.
+
+    Casty removes and renames files that it has open, which Windows forbids by default.
+    """
     run(increment_counters("data", expected=1))
     (first_snapshot,) = Path("data").glob("*.snap")
     run(increment_counters("data", expected=2))
@@ -192,7 +200,10 @@ async def test_endless_loop_is_interrupted() -> None:
 def test_server_accepts_a_tls_client_and_keeps_its_port(
     new_loop: Callable[[], asyncio.AbstractEventLoop] | None,
 ) -> None:
-    """On Windows, the default event loop is not the selector loop, and SO_REUSEADDR would share the port."""
+    """A TLS client can connect, and a second server cannot bind the same port.
+
+    Both differ on Windows, where the default loop is not the selector loop and SO_REUSEADDR shares ports.
+    """
     run_casty("certificates tls --member n1 --client app --host 127.0.0.1")
     server_tls = casty.TLS(cert="tls/n1.pem", key="tls/n1.key", ca="tls/ca.pem")
     client_tls = casty.TLS(cert="tls/app.pem", key="tls/app.key", ca="tls/ca.pem")
@@ -210,7 +221,10 @@ def test_server_accepts_a_tls_client_and_keeps_its_port(
 
 
 def test_deepest_valid_value_fits_on_the_stack() -> None:
-    """[PAYLOAD-6] A thread on Windows has a quarter of the stack that it has on Linux."""
+    """[PAYLOAD-6] A tuple nested 128 deep is encoded and decoded without overflowing the stack.
+
+    A thread on Windows has a quarter of the stack that it has on Linux.
+    """
     value: object = 0
     for _ in range(128):
         value = (value,)

@@ -22,7 +22,7 @@ BY_EMAIL = IndexKeys("user", "by_email")
 
 
 def make_backup(file: Path, kind: type[User], *emails: str) -> Path:
-    """Write a backup of the users 0, 1, ... with these email addresses."""
+    """Write a backup of the actors `user/0`, `user/1`, ... with these email addresses, and return its path."""
 
     async def main() -> None:
         system = await Cluster().start(1, users(kind))
@@ -67,7 +67,9 @@ def test_a_method_that_was_changed_must_be_renamed(indexed: Path) -> None:
 
 
 def test_duplicates_are_reported_only_for_a_unique_index(unindexed: Path) -> None:
-    """[ACTOR-119]"""
+    """[ACTOR-119] When users share an email address, the backup check lists them under a new unique index, but
+    not under a new non-unique one.
+    """
     summary, *examples = problems(unindexed, TwoIndexes)
     assert summary.startswith("the unique index user.by_email has duplicates (4)")
     assert examples == [f"  user/{number} has the same entry as user/0" for number in range(2, 6)]
@@ -91,7 +93,10 @@ class ManyEntries(User):
 
 @pytest.mark.slow
 def test_the_search_for_duplicates_does_not_keep_the_entries_in_memory(tmp_path: Path) -> None:
-    """A set of these 50,000 entries, or even of their hashes, would take more than 4 MB."""
+    """Checking a new unique index with 50,000 entries takes less than 1 MB of extra memory.
+
+    A set of the entries, or even of their hashes, would take more than 4 MB.
+    """
     backup = make_backup(tmp_path / "file", User, *map(str, range(100)))
 
     def peak_bytes(kind: type[User]) -> int:

@@ -1,4 +1,7 @@
-"""A spawn analyzes its actor's message types again only if the result may have changed (VALUE-2)."""
+"""Tests of how `spawn` admits an actor's message classes, that is, allows them to be decoded (VALUE-2).
+
+It analyzes the actor's annotations again only if the result may have changed.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,10 @@ def new_types() -> TypeRegistry:
 async def test_repeated_spawns_analyze_the_messages_once(
     app: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This holds even if an annotation cannot be resolved, like a name imported under `TYPE_CHECKING`."""
+    """Five spawns of one actor class analyze its message types only once.
+
+    This holds even if an annotation cannot be resolved, like a name imported under `TYPE_CHECKING`.
+    """
     analyses: list[object] = []
 
     def analyze(hints: Any) -> set[type]:
@@ -91,7 +97,10 @@ def test_last_spawned_actor_decides_between_classes_with_one_name(app: ModuleTyp
 
 
 def test_spawn_pins_a_class_that_a_ref_has_made_reloadable(app: ModuleType) -> None:
-    """A running actor expects the original class, even after its module has redefined it."""
+    """After a spawn, messages decode to the actor's original class, even if its module redefines the class.
+
+    This holds even if the class was also admitted for replies, which would otherwise follow a redefinition.
+    """
     types = new_types()
     define(app, USER + ROOM)
     original = app.Join

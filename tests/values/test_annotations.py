@@ -129,7 +129,7 @@ if sys.version_info >= (3, 14):
 
 @pytest.fixture(params=HEADERS)
 def app(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Import the application, with each kind of unevaluated annotation that this Python supports."""
+    """Yield the `APPLICATION` module, once with string annotations and, on Python 3.14, once with lazy ones."""
     name = f"annotated_with_{request.param}"
     (tmp_path / f"{name}.py").write_text(HEADERS[request.param] + APPLICATION)
     monkeypatch.syspath_prepend(tmp_path)

@@ -68,7 +68,10 @@ def colliding(count: int) -> list[int]:
 
 
 def crowding_keys() -> list[int]:
-    """Return keys with distinct hashes, 1,500 of which each probe over 1,500 slots of a dict with 8,192."""
+    """Return integers that make a dict slow to build, although their hashes are distinct.
+
+    In a dict with 8,192 slots, 1,500 of them each probe more than 1,500 slots.
+    """
     size = 8192
     chain = [0]
     while len(chain) < 3500:
@@ -114,7 +117,9 @@ SLOW: dict[str, Callable[[], object]] = {
 def test_values_that_are_slow_to_decode_are_refused_from_clients_but_stay_readable(
     name: str, mode: CodecMode
 ) -> None:
-    """CLIENT-6"""
+    """CLIENT-6: Decoding with a client's limits refuses values such as sets of colliding keys, while decoding
+    without them returns the same bytes intact.
+    """
     values = codec(mode)
     data = values.encode([SLOW[name]()])
     with pytest.raises(SerializationError, match="too slow to decode"):
@@ -155,7 +160,11 @@ def test_hash_collision_budget_is_shared_by_all_maps_in_a_value() -> None:
 
 @pytest.mark.extended
 def test_undecoded_client_bytes_cannot_flood_a_dict() -> None:
-    """[CLIENT-6] Fingerprints and the messages of built-in actors also build dicts from a client's bytes."""
+    """[CLIENT-6] A client's map of colliding keys is hashed as raw bytes by `fingerprint`, and refused by
+    `unpack_untrusted`.
+
+    Both handle a client's bytes outside the value codec and its limits.
+    """
     data = msgpack.packb(dict.fromkeys(crowding_keys()))
     assert fingerprint(data) == derive(data)
     with pytest.raises(SerializationError, match="crowd the same slots"):
@@ -172,7 +181,9 @@ def test_undecoded_client_bytes_cannot_flood_a_dict() -> None:
     ],
 )
 def test_client_value_that_pydantic_would_convert_slowly_is_refused(fields: dict[str, object]) -> None:
-    """CLIENT-6"""
+    """CLIENT-6: A client's model is refused if pydantic would have to convert a Decimal with a huge exponent to
+    an int, or a large collection to another element or container type.
+    """
     with pytest.raises(SerializationError, match="too slow to decode"):
         codec(CodecMode.MESSAGE).decode_limited(msgpack.packb(record("Order", fields)))
 
@@ -184,7 +195,9 @@ def test_large_models_that_match_their_annotations_are_accepted_from_clients() -
 
 
 def test_long_integers_and_nested_dataclasses_have_a_high_decoding_cost() -> None:
-    """CLIENT-6"""
+    """CLIENT-6: An integer's estimated decoding cost grows with the square of its length, and a large list
+    inside 80 nested dataclasses exceeds the cost limit.
+    """
     assert decoding_cost(codec().encode(1 << (8 * 6400 - 2)), 1 << 30) == 8 + 6400 // 256 + 6400**2 // 128
     nested: object = [0] * 10_000
     for _ in range(80):

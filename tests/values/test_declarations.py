@@ -1,4 +1,7 @@
-"""Which classes a declaration covers, and what a decoding error may reveal (spec CLIENT-7)."""
+"""Tests of which classes a client may send, given the types that the application declares (spec CLIENT-7).
+
+They also check that a decoding error does not reveal the contents of objects that the server constructed.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def decode_from_client(declaration: object, value: object) -> object:
     ],
 )
 def test_a_declaration_covers_replies_results_fields_and_subclasses(declaration: object, value: object) -> None:
-    """CLIENT-7"""
+    """CLIENT-7: Declaring a type lets clients send its reply, job result, field types and subclasses."""
     assert decode_from_client(declaration, value) == value
 
 
@@ -145,7 +148,9 @@ LEAKS = {
 
 @pytest.mark.parametrize("name", LEAKS)
 def test_a_decoding_error_shows_no_constructed_object(name: str) -> None:
-    """CLIENT-7"""
+    """CLIENT-7: When a constructor, validator or migration fails during decoding, the error does not quote
+    decoded objects, whose repr may contain a secret.
+    """
     types = TypeRegistry(trusted_modules=[__name__])
     types.register(Custom, encode=str, decode=Custom)
     mode = CodecMode.STATE if name == "migrate" else CodecMode.MESSAGE

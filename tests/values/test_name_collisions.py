@@ -1,4 +1,4 @@
-"""An error about the wrong class explains itself when both classes have the same name."""
+"""When a class is mistaken for another with the same name, the error says so and tells them apart."""
 
 from __future__ import annotations
 

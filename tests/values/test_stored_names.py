@@ -59,7 +59,10 @@ def codec_of(cls: type, mode: CodecMode = CodecMode.STATE) -> ValueCodec:
 
 @pytest.mark.parametrize("mode", CodecMode)
 def test_a_renamed_record_has_the_encoding_of_the_old_one(mode: CodecMode) -> None:
-    """[ACTOR-61] This includes defaults, unset fields and fields that violate their annotations."""
+    """[ACTOR-61] A class whose fields were renamed with `stored_as` writes and reads the old class's bytes.
+
+    This includes defaults, unset fields and fields that violate their annotations.
+    """
     mistyped: Any = "many"
     pairs: list[tuple[object, object]] = [
         (OldItem(1), Item(1)),
@@ -153,7 +156,9 @@ class Cart(casty.ReplicatedActor[int]):
 
 
 async def test_an_actor_with_renamed_attributes_can_be_deployed_and_rolled_back(cluster: Cluster) -> None:
-    """[ACTOR-61]"""
+    """[ACTOR-61] An actor keeps its attribute and table through a deploy that renames both with `stored_as`,
+    and through the rollback.
+    """
     versions: list[type[casty.ReplicatedActor[int]]] = [OldCart, Cart, OldCart]
 
     def setup(system: casty.DistributedActorSystem) -> None:

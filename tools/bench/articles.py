@@ -156,7 +156,7 @@ def _spread(count: int, first: int) -> range:
 
 
 class Blog:
-    """A `Measurable` that times the workloads on a store, and verifies their results afterwards."""
+    """A benchmark target that times the blog workloads on a `Store`, and checks the results against `Model`."""
 
     def __init__(self, store: Store) -> None:
         self.ready = "ready"
@@ -180,7 +180,7 @@ class Blog:
         return [draft_of(number) for number in range(first, self._published)]
 
     async def measure(self, request: Request) -> Sample | None:
-        """Run one batch of a workload. Raise RuntimeError if the store returns a wrong result."""
+        """Run one batch of a workload, and return its timings. Raise RuntimeError on a wrong result."""
         name = request["work"]
         drafts = self._next_drafts(request["batch"] if name == "import" else 0)
         results: list[object] = []

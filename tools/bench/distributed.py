@@ -93,7 +93,7 @@ class Cluster(NamedTuple):
                     return index
 
     async def is_balanced(self, names: Iterable[str]) -> bool:
-        """Return whether all shards of these types are open, and evenly divided among their hosts."""
+        """Return whether every shard of these distributed actor types is served, evenly across the hosts."""
         reports = await self.reports()
         for name in names:
             shards = [report["hosting"][name]["shards"] for report in reports if name in report["hosting"]]
@@ -104,7 +104,7 @@ class Cluster(NamedTuple):
 
 @asynccontextmanager
 async def cluster_with(*hosted_types: Sequence[str]) -> AsyncIterator[Cluster]:
-    """Start a cluster with one host for each list of type names, and wait until no shard is moving."""
+    """Yield a cluster with one host for each list of actor type names, once the shards are evenly divided."""
     script = f"from {__name__} import main; main()"
     variables = variables_of(CASTY)
     async with AsyncExitStack() as stack:
@@ -154,10 +154,10 @@ async def spawn_cost(rounds: int) -> list[Figure]:
 
 
 async def ask_cost(rounds: int) -> list[Figure]:
-    """Compare the CPU time of three kinds of ask, all answered by the same host.
+    """Return figures that compare the CPU time of three kinds of ask, all answered by the same host.
 
     A node's ask to a distributed actor is compared with its ask to an ordinary actor, and a client's ask to a
-    distributed actor with the node's.
+    distributed actor with the node's. A last figure counts the log entries that the asks caused.
     """
     figures: list[Figure] = []
     async with cluster_with(["room"]) as cluster, connect([cluster.member.listen]) as client:
@@ -227,7 +227,10 @@ async def scaling(rounds: int) -> list[Figure]:
 
 
 async def measure(workloads: Collection[str], actors: int, rounds: int, show: Callable[[Figure], None]) -> None:
-    """Run those of `WORKLOADS` that are in `workloads`, and call `show` with each figure."""
+    """Run the named benchmark workloads, and call `show` with each resulting figure.
+
+    `spread` starts `actors` actors, and the other workloads report the median of `rounds` repetitions.
+    """
     measurements: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
         "spawn": lambda: spawn_cost(rounds),
         "ask": lambda: ask_cost(rounds),
@@ -241,7 +244,7 @@ async def measure(workloads: Collection[str], actors: int, rounds: int, show: Ca
 
 
 async def _answer_reports(system: DistributedActorSystem) -> None:
-    """Print the node's address, and then a report for each line of standard input."""
+    """Print the node's address, and then its statistics as JSON for each line of standard input."""
     parts = parts_of(system)
     print(system.listen, flush=True)
     while await read_line():

@@ -19,9 +19,9 @@ def printable(text: str) -> str:
 
 
 def print_lines(lines: Iterable[str]) -> None:
-    """Print lines to standard output, wrapping long ones between words if it is a terminal.
+    """Print lines to standard output with control characters escaped, including any embedded line break.
 
-    A line break within a line is escaped, too.
+    On a terminal, long lines are wrapped between words.
     """
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     for line in map(printable, lines):
@@ -32,5 +32,5 @@ def print_lines(lines: Iterable[str]) -> None:
 
 
 def complain(text: str) -> None:
-    """Print a message of one or more lines to standard error."""
+    """Print a message to standard error, with control characters other than line breaks escaped."""
     console.complain("\n".join(map(printable, text.split("\n"))))

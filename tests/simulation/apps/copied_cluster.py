@@ -45,11 +45,14 @@ class _Ledger:
 
 
 class CopiedCluster:
-    """The machines of a second cluster, given its history and each member's disk by node id."""
+    """A second cluster that cannot reach production, given its committed log and each member's disk."""
 
     @classmethod
     def of_members(cls, world: World, *, keeps_inodes: bool) -> CopiedCluster:
-        """Copy all members' disks at the same instant, as clones of the volumes or file by file."""
+        """Return a second cluster whose disks are copies of all production members' disks at this instant.
+
+        With `keeps_inodes`, they are clones of the volumes. Otherwise, they are copied file by file.
+        """
         disks: dict[str, SimulatedDisk] = {}
         for member in world.members:
             original = member.disk.files
@@ -89,7 +92,7 @@ class CopiedCluster:
                     host.kill(power=False)
 
     def require_writes(self) -> None:
-        """Require that the copy commits a few more messages."""
+        """Run the simulation until the copied cluster commits a few more messages, or fail if it does not."""
         needed = self.writes + 3
         self._world.wait_until("a copied cluster serves", lambda: self.writes > needed, self.history.name)
 

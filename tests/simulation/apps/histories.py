@@ -78,7 +78,7 @@ class CommittedHistory:
 
     @property
     def last_command(self) -> int:
-        """The index of the last batch or command for the apply callback."""
+        """The log index of the last command, whether for the store or the apply callback, or 0 if none."""
         return max((at for at, entry in self.entries.items() if entry.kind is EntryKind.COMMAND), default=0)
 
     def agrees_with(self, other: CommittedHistory, last: int) -> bool:
@@ -89,7 +89,7 @@ class CommittedHistory:
         return last in own and own == {index: entry for index, entry in other.entries.items() if index <= last}
 
     def change_times(self) -> dict[int, int]:
-        """Return the Unix milliseconds of each batch that took effect, by log index and in log order."""
+        """Map the log index of each store batch that took effect to its time in Unix milliseconds."""
         revision = replay(self._snapshot_data, ()).revision
         times: dict[int, int] = {}
         for index, entry in sorted(self.entries.items()):
@@ -110,7 +110,10 @@ class CommittedHistory:
         return any(entry.kind is EntryKind.COMMAND and not is_batch(entry) for entry in between)
 
     def index_at(self, time: int) -> int:
-        """Return the index before the first change that is later than `time`, or else the last index."""
+        """Return the log index at which a restore to `time`, in Unix milliseconds, must end.
+
+        That is the index before the first later change to the store, or the last index if there is none.
+        """
         later = (index for index, batch_time in self.change_times().items() if batch_time > time)
         return min(later, default=self.last_index + 1) - 1
 

@@ -1,4 +1,4 @@
-"""The workload that calls and watches rooms from every node, whether or not it hosts any."""
+"""The workload that calls and watches rooms, the simulation's distributed actors, from every node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BACKLOG_MESSAGE_SECONDS = 0.5
 
 
 def distribute(node: Node, system: DistributedActorSystem) -> None:
-    """Make a node host rooms."""
+    """Make a node a host of the distributed actor type `Room`."""
     system.distribute(NAME, partial(Room, node), duration=node.world.plan.room_lease_seconds)
     node.hosts_rooms = True
 
@@ -31,7 +31,10 @@ def ref_to(node: Node, key: str) -> ActorRef[Visit | Reminder]:
 
 
 async def rooms(node: Node, rng: Random) -> None:
-    """Make bursts of calls to random rooms, watch two of them, and use the `self_ref` of old instances."""
+    """Make bursts of calls to random `Room` actors until the workload stops.
+
+    Also watch two of them for termination, and sometimes send to the `self_ref` of a stopped instance.
+    """
     for key in rng.sample(KEYS, 2):
         node.start_task(_keep_watching(node, key))
     while node.world.is_working:
@@ -44,7 +47,7 @@ async def rooms(node: Node, rng: Random) -> None:
 
 
 async def stream(node: Node, rng: Random, seconds: float) -> None:
-    """Call all rooms so often that some calls are in flight, and others wait, whenever a room moves."""
+    """Call random rooms every few milliseconds for `seconds`, so that any move finds calls in flight."""
     until = node.world.clock.now + seconds
     while node.world.clock.now < until:
         start_call(node, rng, rng.choice(KEYS))
@@ -91,7 +94,10 @@ async def ask(
     timeout: float = LONG_TIMEOUT,
     other: str | None = None,
 ) -> None:
-    """Ask a room and check the outcome. The message carries a ref to the room `other`, which comes back."""
+    """Ask the room `key` with a `Visit`, record the call in the model, and check that the reply is its own.
+
+    With `other`, the message carries a ref to that room. The reply returns it, and later calls use it.
+    """
     world = node.world
     call = world.rooms.begin(node, "ask", key)
     visit = Visit(call.number, act, seconds, None if other is None else ref_to(node, other))

@@ -1,4 +1,4 @@
-"""Events that move rooms between hosts, and the checks that rooms make progress."""
+"""Scenarios that move rooms, the simulation's distributed actors, between hosts, and check progress."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _wait_until_healthy(world: World) -> None:
 
 @contextlib.contextmanager
 def _only_graceful(world: World) -> Generator[None]:
-    """Require that no call begun during the block fails, and that every room which stops saves its state."""
+    """Start from a healthy cluster, and require that no call in the block fails and stopping rooms save."""
     _wait_until_healthy(world)
     world.rooms.graceful_since = world.clock.now
     yield
@@ -125,7 +125,10 @@ def graceful_moves(world: World) -> None:
 
 
 def long_backlog(world: World) -> None:
-    """Add a host, and stop one whose room has a backlog beyond `stop_timeout`. No send is lost (ACTOR-112)."""
+    """Check that no send is lost when a room's host restarts with a long backlog (ACTOR-112).
+
+    The backlog takes longer than the room's `stop_timeout`, and another host is added just before.
+    """
     with _only_graceful(world):
         key, host = _running_room(world, world.clients)
         caller = _other_client(world, host)
@@ -136,7 +139,10 @@ def long_backlog(world: World) -> None:
 
 
 def full_stop(world: World) -> None:
-    """Stop all nodes gracefully, almost at once. Every room finishes its mailbox and saves (ACTOR-112)."""
+    """Stop all nodes gracefully, almost at once, and then start them again.
+
+    Every room must first handle its queued messages and save its state (ACTOR-112).
+    """
     _wait_until_healthy(world)
     rooms = world.rooms
     key, _ = _running_room(world, world.nodes)
@@ -180,7 +186,7 @@ def _draw_stop_order(world: World) -> list[list[Host]]:
 
 
 def changing_hosts(world: World) -> None:
-    """Add and retire hosts through restarts, while faults may occur. At least two hosts remain."""
+    """Restart two random nodes, making each start or stop hosting rooms. At least two hosts remain."""
     for _ in range(2):
         host = world.rng.choice(_restartable(world))
         _start_stream(world, world.rng.choice(world.nodes), 1.5)
@@ -256,7 +262,10 @@ def host_crash(world: World) -> None:
 
 
 def stranded_host(world: World) -> None:
-    """Cut a host off from the other members. It must stop its rooms, although callers reach it (ACTOR-115)."""
+    """Cut a host off from the members, and require that it stops its rooms before its lease ends.
+
+    They must stay stopped until the partition heals, although callers still reach the host (ACTOR-115).
+    """
     _wait_until_healthy(world)
     _, host = _running_room(world, world.nodes if world.plan.size > 1 else world.clients)
     duration = world.plan.room_lease_seconds
@@ -275,7 +284,7 @@ def stranded_host(world: World) -> None:
 
 
 def frozen_host(world: World) -> None:
-    """Freeze a host with full mailboxes until about when its lease ends, or for much longer."""
+    """Pause a busy host's process for 0.7, 1 or 2 lease durations, and then call the rooms again."""
     for node in world.running([world.rng.choice(world.rooms.hosts)]):
         seconds = world.rng.choice((0.7, 1.0, 2.0)) * world.plan.room_lease_seconds
         _start_stream(world, _other_client(world, node.host), 1.0)
@@ -310,7 +319,7 @@ def watched_room(world: World) -> None:
 
 
 def format_activation(world: World) -> None:
-    """Distribute rooms under store format 4, where calls must fail at once, and then upgrade the members."""
+    """Check that no room starts and calls fail at once under store format 4, but work after an upgrade."""
     health.become_healthy(world)
     world.healthy_since = math.inf
     for position in world.plan.room_hosts:

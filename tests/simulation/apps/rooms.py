@@ -1,4 +1,4 @@
-"""A distributed actor, and the model that checks its instances and messages (ACTOR-109 to ACTOR-116)."""
+"""`Room`, a distributed actor, and the model that checks its instances and calls (ACTOR-109 to ACTOR-116)."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Reminder:
 
 @dataclass(eq=False)
 class Instance:
-    """One activation of a room."""
+    """The model's record of one run of a `Room` actor on a node, from its start until it stops."""
 
     number: int
     key: str
@@ -108,7 +108,10 @@ class Call:
 
 
 class Checkpoint(ReplicatedActor[int]):
-    """The replicated actor to which rooms save their fencing token, which takes a leader and a quorum."""
+    """A replicated actor that keeps the highest fencing token that a stopping room has saved.
+
+    Saving to it shows that `on_stop` can still reach a leader and a quorum.
+    """
 
     def __init__(self) -> None:
         self.token = 0
@@ -213,7 +216,10 @@ class Rooms:
     # ------------------------------------------------------------------------------------------------ instances
 
     def record_start(self, node: Node, key: str, lease: Lease) -> Instance:
-        """Record a new instance, and check it against its predecessors (ACTOR-109, ACTOR-110)."""
+        """Record and return a new instance of a room (ACTOR-109, ACTOR-110).
+
+        Check that it holds a lease, that no other instance does, and that its fencing token rose if it moved.
+        """
         world = self._world
         earlier = self.instances[key]
         new = Instance(len(earlier), key, node, lease)
@@ -258,7 +264,11 @@ class Rooms:
                 call.is_abandoned = True
 
     def record_restore(self, last_token: int, duration: float, *, restarts_tokens: bool) -> None:
-        """Record a restore from a backup that lacks the leases granted after `last_token`."""
+        """Record a restore from a backup that lacks the leases with fencing tokens above `last_token`.
+
+        Their holders may overlap with new instances for `duration` seconds. With `restarts_tokens`, new tokens
+        are not compared with earlier ones.
+        """
         self._undone_above = last_token
         self._undone_until = self._world.clock.now + duration
         self._tokens_have_restarted = restarts_tokens
@@ -274,7 +284,7 @@ class Rooms:
     # ------------------------------------------------------------------------------------------------- messages
 
     def begin(self, node: Node, kind: str, key: str) -> Call:
-        """Record that a node is about to make a call, whose `kind` is "ask" or "send"."""
+        """Record and return a call that a node is about to make to a room. `kind` is "ask" or "send"."""
         call = Call(len(self.calls), kind, key, node, self._world.clock.now)
         self.calls.append(call)
         self._pending.append(call)
@@ -307,7 +317,10 @@ class Rooms:
             self._last_handled[call.node, call.key] = call
 
     def record_reminder(self, instance: Instance, reminder: Reminder) -> None:
-        """Check that timers and `self_ref` never feed a later instance (ACTOR-113, ACTOR-116)."""
+        """Check that a message from a timer or `self_ref` reached the instance that it was meant for.
+
+        A later instance of the same room must never get it (ACTOR-113, ACTOR-116).
+        """
         if reminder.instance != instance.number:
             self._world.violate("a message for one instance stays with it", f"{instance} got {reminder}")
 
@@ -327,7 +340,10 @@ class Rooms:
             self._record_failure(call, repr(letter), is_refused=not letter.may_be_handled, is_expected=False)
 
     def _record_failure(self, call: Call, failure: str, *, is_refused: bool, is_expected: bool) -> None:
-        """Check that a failure is reported truthfully, and not during a graceful move (ACTOR-112)."""
+        """Record a call's failure, and check that it is allowed (ACTOR-112).
+
+        A refused call must not have been handled, and only expected failures may occur during graceful moves.
+        """
         call.failure = failure
         call.is_refused |= is_refused
         if is_refused and call.handler is not None:

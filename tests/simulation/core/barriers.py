@@ -1,5 +1,6 @@
-"""Simulated clients that set read barriers, and check that each covers all earlier commits (paper §8).
+"""Simulated clients that wait at read barriers, as linearizable reads do (paper §8).
 
+A server passes a barrier by naming a log index that is safe to read at, which must include all earlier commits.
 These clients only observe: a seed produces the same history with or without them.
 """
 
@@ -64,7 +65,10 @@ class Barriers:
         self.start()
 
     def on_event(self, process: Process, event: Event) -> None:
-        """Tell the core when an incoming AppendEntries request was sent after a pending barrier was set."""
+        """Confirm a server's pending barriers when an AppendEntries request arrives that was sent after them.
+
+        The Raft core learns this through a second `BarrierSet` event, which names the leader's connection.
+        """
         match event:
             case Received(sender, AppendEntriesRequest(term=term, seq=seq), Connection() as via):
                 sent_at = via.request_sent_at(process, seq)

@@ -88,7 +88,10 @@ class StaleDisks:
         """The highest storage revision that each process saw from each server before its disk was replaced."""
 
     def copy_disk(self, host: Host, server: ServerId, disk_model: DiskModel, verdict: str) -> DiskCopy:
-        """Copy the synced contents of a host's disk, so that a fault can restore them later."""
+        """Return a copy of the synced contents of a host's disk, which a fault can restore later.
+
+        `verdict` is the result to report for the run if a server is admitted with that copy.
+        """
         self.copied_servers.add(server)
         shared = host.disk.random  # shared, so that the copy does not repeat ids drawn later
         store = deepcopy(host.disk.store, {id(shared): shared})
@@ -104,7 +107,10 @@ class StaleDisks:
             self._known_revisions[process, server] = max(before, revision)
 
     def on_admitted(self, process: Process, newcomer: Process) -> None:
-        """Record that `process` accepted a handshake. It must not knowingly admit a stale disk."""
+        """Record that `process` accepted the handshake of `newcomer`, which matters if its disk is stale.
+
+        Raise `Violation` if `process` had seen a later storage revision from it, and so should have refused.
+        """
         copy = self.restored.get(newcomer.server)
         if copy is None:
             return
@@ -115,7 +121,7 @@ class StaleDisks:
         self.counters.add("stale disks admitted")
 
     def on_elected(self, process: Process) -> None:
-        """Record that a stale server has in effect been admitted if it leads as the only voter."""
+        """Treat a new leader's stale disk as admitted if it is the only voter, since nobody can refuse it."""
         copy = self.restored.get(process.server)
         configuration = process.chain.configuration
         if copy is not None and configuration is not None and has_quorum(configuration, {process.server}):

@@ -143,7 +143,7 @@ class Version:
         return color in self.actor.colors.__members__
 
     def install(self, system: DistributedActorSystem) -> None:
-        """Declare this version's classes on a member that has not started yet."""
+        """Register this version's types and replicated actor on a member that has not started yet."""
         actor: Any = self.actor
         if self.is_dynamic:
             actor = type("DynamicShelf", (actor,), {"__module__": __name__})
@@ -164,7 +164,10 @@ class Room(Actor[None]):
 
 
 async def install_services(system: DistributedActorSystem, record: Callable[[str], None]) -> None:
-    """Give a member a worker, distributed actors and a singleton of its own, which report to `record`."""
+    """Give a member a job worker, distributed actors and a singleton of its own.
+
+    Each calls `record` with its kind, such as "job", whenever it starts.
+    """
 
     class RecordedRoom(Room):
         def __init__(self, key: str, lease: Lease) -> None:

@@ -1,8 +1,8 @@
-"""What the user expects of a starting member, given the stored records and the other members (ACTOR-96).
+"""A model of whether a starting member may become ready, given the records that it cannot read (ACTOR-96).
 
 The model knows nothing of fingerprints or scans. It says when a member must be refused, and when it must become
 ready. In between, both are correct: the outcome may depend on a race, or on a record that another version wrote
-after a check. There are so few records that a sample covers them all.
+after a check. There are so few records that even Casty's spot check at startup reads them all.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Record(NamedTuple):
 
 @dataclass
 class Directory:
-    """What a data directory should remember about the versions that ran in it."""
+    """The model of a member's data directory: which versions passed the compatibility check there."""
 
     last_passed: set[Version] = field(default_factory=set[Version])
     """The last version that became ready, and any later ones that may have passed just before they stopped."""
@@ -41,7 +41,7 @@ class Directory:
 
 @dataclass(eq=False)
 class Member:
-    """One run of a member's process."""
+    """The model's record of one run of a member's process: its version, its readiness and its work."""
 
     name: str
     version: Version
@@ -59,7 +59,7 @@ class Member:
 
 
 class Model:
-    """The stored records, the running members and their data directories."""
+    """Predicts which members may or must become ready, from the stored records and each member's version."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -121,7 +121,7 @@ class Model:
         return directory.reported.issuperset(self.unreadable(member.version))
 
     def _has_peer(self, member: Member) -> bool:
-        """Return whether a running member has been ready, or runs a version that is visibly not `member`'s."""
+        """Return whether any running member has been ready, or runs a version detectably unlike `member`'s."""
         for peer in self.running.values():
             # Two dynamic versions cannot tell that they differ.
             are_both_dynamic = peer.version.is_dynamic and member.version.is_dynamic
@@ -132,7 +132,7 @@ class Model:
     # ------------------------------------------------------------------------------------------------ changes
 
     def start(self, member: Member) -> None:
-        """Add a member that is about to start."""
+        """Add a member that is about to start, and work out which records and peers must keep it unready."""
         for other in self.running.values():
             # A peer whose objection has outlived its process may now withdraw it.
             other.blockers = [
@@ -157,7 +157,7 @@ class Model:
             self.directories[member.name] = Directory({member.version})
 
     def remove(self, member: Member) -> None:
-        """Remove a member that has stopped."""
+        """Record that a member has stopped, and that its version may have passed the compatibility check."""
         self._stopped[member.name] = self.running.pop(member.name)
         directory = self.directories[member.name]
         if not self.reason_to_refuse(member) and directory.last_passed != {member.version}:

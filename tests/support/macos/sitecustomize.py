@@ -76,7 +76,7 @@ def replace(owner: object, name: str, value: object) -> None:
 
 
 def report_darwin() -> None:
-    """Set `sys.platform`, and provide what the standard library then expects to find."""
+    """Set `sys.platform` to "darwin", and stub the macOS module that urllib then imports."""
     sysconfig.get_config_vars()  # Cache the build settings now, because their file is named after the platform.
     replace(sys, "platform", "darwin")
 
@@ -236,7 +236,10 @@ class PsutilImporter(importlib.machinery.SourceFileLoader):
 
 
 def lower_descriptor_limit() -> None:
-    """Lower the limit in the first process only, because children inherit a limit that their parent raised."""
+    """Lower the soft limit on open files to macOS's default of 256.
+
+    Only the first process does so, because children must inherit a limit that their parent raised.
+    """
     if "CASTY_MACOS_LIMIT_APPLIED" in os.environ:
         return
     os.environ["CASTY_MACOS_LIMIT_APPLIED"] = "1"

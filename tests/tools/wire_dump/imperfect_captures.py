@@ -1,4 +1,4 @@
-"""Captures the traffic of correct nodes as an imperfect tcpdump would, and says what the result still shows.
+"""Builds flawed packet captures of correct nodes, and computes which frames each still contains whole.
 
 Unlike `damage`, this module never changes a byte. A capture may start late, miss, repeat, reorder and truncate
 packets, and be merged with the capture of another host whose clock differs. All times are in microseconds.
@@ -63,7 +63,7 @@ class Faults(NamedTuple):
 
 
 def binary_value(rng: random.Random) -> object:
-    """Generate an application's message whose encoding is full of byte sequences that look like headers."""
+    """Return a random application message whose encoding is full of bytes that look like frame headers."""
     count = rng.choice((10, 300, 1500))
     numbers = [rng.choice((0, 0, 0, 1, 1, 9, 65, rng.randrange(24), rng.randrange(256))) for _ in range(count)]
     match rng.randrange(5):
@@ -185,9 +185,10 @@ class Capture:
         return pcap(Packet(each.packet, each.time * 1000, _HEADER_BYTES + each.size) for each in self._packets)
 
     def frames(self) -> Iterable[list[tuple[bytes, int | None]]]:
-        """Yield the frames that were sent in each direction, with their times since the first packet.
+        """Yield a list of (encoded frame, time) pairs for each direction of each connection.
 
-        A frame's time is that by which each of its bytes had been captured once, or None if one is missing.
+        A frame's time is when all its bytes had been captured, counted from the first packet. It is None if a
+        byte is missing.
         """
         first_copies: dict[Direction, dict[int, int]] = defaultdict(dict)
         for each in reversed(self._packets):

@@ -18,7 +18,7 @@ from wire_dump.cli import main
 
 
 def saved(script: Script, folder: Path, *, started: str) -> Outcome:
-    """Run a conformance case whose trace is `script`, and keep its artifacts in `folder`.
+    """Run a conformance case whose trace is `script`, keep its artifacts in `folder`, and return its outcome.
 
     `started` lists the nodes to record as started by the suite, separated by spaces.
     """
@@ -40,7 +40,10 @@ def vote_twice(script: Script, voter: str, *candidates: str) -> None:
 
 @pytest.mark.platforms("linux", "darwin", reason="runs the conformance suite")
 def test_capture_of_a_passed_case_has_no_violation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Scripted peers, malformed frames and tampered disks are not held against the nodes."""
+    """`wire-dump check` finds no violation in the capture of a conformance case that passed.
+
+    Like the suite, it does not blame the nodes for scripted peers, malformed frames or tampered disks.
+    """
     script = formed(3, "n2")
     vote_twice(script, "n2", "n1", "n3")
     script.frame("n2", "n1", Frame(16, b"n2", b"\xc1"), detail="malformed")

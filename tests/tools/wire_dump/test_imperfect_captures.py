@@ -52,7 +52,10 @@ def simulated_traffic(seed: int) -> list[Sent]:
 
 
 def assert_true_answers(tool: Tool, rng: random.Random, traffic: list[Sent]) -> None:
-    """Capture the traffic with random faults, and compare what wire-dump says with what was sent."""
+    """Capture the traffic with random faults, and assert that wire-dump reads the capture correctly.
+
+    It must report no violation, invent or misdate no frame, and show the frames that can be recovered.
+    """
     faults = Faults.draw(rng)
     capture = Capture(rng, Network(rng, with_binary_messages(rng, traffic)), faults)
     file = capture.file()
@@ -88,7 +91,10 @@ def test_imperfect_capture_of_a_real_cluster_gives_true_answers(tool: Tool, seed
 @pytest.mark.slow
 @seeds(1)
 def test_imperfect_capture_of_a_simulated_cluster_gives_true_answers(tool: Tool, seed: int) -> None:
-    """Simulated clusters add crashes and many elections, which make the order of frames matter."""
+    """Flawed captures of a simulated cluster yield no violation, and no invented or misdated frame.
+
+    Simulated clusters add crashes and many elections, which make the order of frames matter.
+    """
     traffic = simulated_traffic(seed)
     rng = random.Random(seed)
     for _ in range(4):

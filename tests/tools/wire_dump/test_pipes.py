@@ -112,7 +112,7 @@ def test_other_traffic_does_not_delay_a_quiet_connection(watch: Watch) -> None:
 
 
 def test_each_missing_packet_has_time_to_be_retransmitted(watch: Watch) -> None:
-    """Giving up on an old gap does not give up on a recent one."""
+    """A retransmitted frame is still shown after the wait for an older lost packet has expired."""
     tcp = behind_a_lost_packet().send(BEATS[2]).send(BEATS[3])
     writes = [(0.0, pcapng(tcp.packets))]
     retransmitted = heartbeat("n1", 4)
@@ -158,7 +158,10 @@ def default_sigint() -> Iterator[None]:
 @pytest.mark.usefixtures("default_sigint")
 @pytest.mark.platforms("linux", "darwin", reason="needs a FIFO in the file system")
 def test_ctrl_c_yields_pending_frames_before_it_interrupts(tmp_path: Path) -> None:
-    """Both the frames that wait behind a gap and those that are still in the pipe are yielded."""
+    """After Ctrl-C, the frames held behind a lost packet and those still in the pipe are yielded.
+
+    Then `KeyboardInterrupt` is raised, and the default SIGINT handler is back in place.
+    """
     path = tmp_path / "fifo"
     os.mkfifo(path)
     shown: list[bytes] = []

@@ -24,7 +24,7 @@ def conversation() -> list[Packet]:
 
 
 def rotated(folder: Path, packets: list[Packet]) -> list[Path]:
-    """Write the packets to files of mixed formats, followed by an empty file, and list them as a shell does."""
+    """Split the packets over capture files of mixed formats, add an empty one, and return the paths by name."""
     for number, batch in enumerate(batched(packets, 3)):
         formats = [
             pcap(batch),

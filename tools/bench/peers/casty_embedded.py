@@ -163,7 +163,7 @@ def declare(system: DistributedActorSystem) -> None:
 
 
 class CastyStore:
-    """A `Store` on an embedded node. An import sends its messages concurrently, so they share commits."""
+    """The blog benchmark's `Store` on an embedded node. `publish` sends concurrently, to share commits."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self._system = system

@@ -53,7 +53,7 @@ def columns_of(draft: Draft) -> dict[str, object]:
 
 
 def summary_of(row: Sequence[Any], profile: Profile | None = None) -> Summary:
-    """Convert a row with the columns of the `SUMMARY` query."""
+    """Return the article `Summary` for a row with the columns of the `SUMMARY` query."""
     number, author, title, description, tags, created, likes = row
     return Summary(
         number, author, title, description, tuple(tags.split()), datetime.fromisoformat(created), likes, profile

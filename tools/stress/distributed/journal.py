@@ -65,7 +65,7 @@ def instances_of(records: Iterable[Record]) -> list[Instance]:
 
 
 def violations(by_key: Mapping[str, Sequence[Record]], required: Mapping[str, set[int]]) -> Iterator[str]:
-    """Yield a description of each violated guarantee.
+    """Yield a description of each overlap of instances, stale fencing token, and misordered or lost message.
 
     Args:
         by_key: The result of `read_records`.

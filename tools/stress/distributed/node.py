@@ -1,4 +1,8 @@
-"""The application on each node: rooms that keep a journal, counters that save, and optionally idle actors."""
+"""The application on each node of the `distributed` stress test, with three types of distributed actor.
+
+A `Room` logs its activity to a journal file, a `Counter` saves its count when it stops, and an `Idle` actor
+only records that it was stopped.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ _instance_numbers = itertools.count()
 
 
 class Room(Actor[int]):
-    """An actor that records its start, its stop and the sequence number of each message."""
+    """A distributed actor that writes its start, its stop and each message's sequence number to a journal."""
 
     def __init__(self, journal: TextIO, key: str, lease: Lease) -> None:
         self._journal = journal
@@ -111,7 +115,10 @@ class Idle(Actor[None]):
 async def serve(
     system: DistributedActorSystem, *, folder: str, hosts_idle: bool
 ) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Run a node that hosts rooms, then save how long its shutdown took and how many idle actors stopped."""
+    """Run a node that hosts the distributed actors, and yield a function that reports its shards and term.
+
+    Afterwards, write to a file in `folder` how long the shutdown took and how many idle actors stopped.
+    """
     parts = parts_of(system)
     stopped: list[str] = []
 

@@ -60,7 +60,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 class Traffic:
-    """Calls every room continuously with numbered messages, and records the outcomes."""
+    """Calls every `Room` actor repeatedly with numbered messages, and records which must have been handled."""
 
     def __init__(self, client: DistributedActorSystem, rooms: int) -> None:
         self.keys = [str(number) for number in range(rooms)]
@@ -139,7 +139,7 @@ class Hosts:
         return {name: await self.nodes.report(name) for name in self.nodes.running}
 
     async def wait_until_balanced(self) -> None:
-        """Wait until all shards of the rooms are open, and evenly divided among the running nodes."""
+        """Wait until every shard of the `Room` actors is being served, evenly across the running nodes."""
         shards: dict[str, int] = {}
         async for _ in polls(lambda: f"the shards were not divided evenly: {shards}"):
             for name, report in (await self.reports()).items():
@@ -207,9 +207,10 @@ def check_journals(folder: Path, traffic: Traffic) -> None:
 
 
 async def shut_down_large_host(hosts: Hosts, client: DistributedActorSystem, name: str, actors: int) -> None:
-    """Restart a node as the only host of `actors` idle actors, and check its graceful shutdown.
+    """Restart a node as the only host of `actors` idle actors, and then shut it down gracefully.
 
-    A member is made the leader first, because a stalled leader is what would cause an election.
+    It must stop every actor within its `shutdown_timeout`, and cause no election other than a leadership
+    transfer. A member is made the leader first, because a stalled leader is what would cause one.
     """
     await hosts.nodes.end([name], gracefully=True)
     await hosts.start(name, hosts_idle=True)

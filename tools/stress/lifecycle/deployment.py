@@ -62,7 +62,10 @@ class Deployment:
         }
 
     def build_release(self, name: str, edits: Mapping[str, str]) -> None:
-        """Copy the application, replace each key of `edits` in its actors, and use it for new processes."""
+        """Copy the shop as the release `name`, which new processes will run.
+
+        Each key of `edits` is replaced with its value in the copy's `actors.py`.
+        """
         package = self.folder / "releases" / name / "shop"
         shutil.copytree(Path(__file__).with_name("shop"), package, ignore=shutil.ignore_patterns("__pycache__"))
         source = (package / "actors.py").read_text(encoding="utf-8")
@@ -109,7 +112,7 @@ class Deployment:
         await self._wait_until_listening(name)
 
     async def start_members(self, *names: str) -> None:
-        """Start members of production at once. All but n1 wait to be added, unless they already have been."""
+        """Start these production members concurrently. Only n1 may form a cluster, and the others only join."""
         async with asyncio.TaskGroup() as group:
             for name in names:
                 arguments = f"shop.actors:setup --node-id {name} --persistence-dir {name} --archive backups"
@@ -160,7 +163,7 @@ class Deployment:
             await asyncio.sleep(1)
 
     async def administer(self, arguments: str) -> str:
-        """Run a command against production as its administrator, until it succeeds."""
+        """Run a `casty` command on production as its administrator, with retries, and return its output."""
         return await self.casty(arguments, self.variables("ops"), retry=True)
 
     async def find_leader(self) -> str:

@@ -22,7 +22,7 @@ WINDOW_SECONDS: Final = 15.0
 
 @dataclass
 class Write:
-    """One order or basket item. A client's writes are sequential, and numbered from 0."""
+    """A client's record of one order or basket item. Its writes are sequential, numbered from 0."""
 
     client: str
     number: int
@@ -51,7 +51,10 @@ class Cut(NamedTuple):
 
 
 def check_prefix(history: Mapping[str, Sequence[Write]], stored: Mapping[str, Stored]) -> Cut:
-    """Return where the stored data ends in the history. Raise CheckError unless it is exactly a prefix."""
+    """Split the clients' writes into those that are stored and those that are lost, and return both.
+
+    Raise CheckError unless the stored data is exactly the writes up to some point in time.
+    """
     cut = Cut([], [])
     for client, writes in history.items():
         count, prices = stored[client]
@@ -79,7 +82,10 @@ def check_complete(cut: Cut) -> None:
 
 
 def check_window(cut: Cut, moment: float) -> float:
-    """Return how many seconds the archive was behind at `moment`. Raise CheckError if that is too many."""
+    """Return how many seconds before `moment` the oldest lost write was acknowledged, or 0 if none was.
+
+    Raise CheckError if that exceeds `WINDOW_SECONDS`, the most that the archive may lag.
+    """
     behind = moment - min([moment, *(write.acknowledged for write in cut.lost)])
     if behind > WINDOW_SECONDS:
         raise CheckError(f"the archive was {behind:.1f} s behind; expected at most {WINDOW_SECONDS} s")
@@ -87,7 +93,7 @@ def check_window(cut: Cut, moment: float) -> float:
 
 
 def check_time(cut: Cut, until: float) -> None:
-    """Raise CheckError unless the history was cut at `until`, by the cluster's clock and by the clients'."""
+    """Raise CheckError unless a restore to the time `until` kept every earlier write and no later one."""
     for write in cut.kept:
         is_later = write.transaction_time is not None and write.transaction_time > until
         if is_later or write.began > until + CLOCK_LAG_SECONDS_MAX:
@@ -99,7 +105,7 @@ def check_time(cut: Cut, until: float) -> None:
 
 
 def check_statement(customer: str, statement: Statement) -> None:
-    """Raise CheckError unless the index has exactly the orders, and no timer or job has taken effect twice."""
+    """Raise CheckError unless a customer's orders match the unique index, and no timer or job acted twice."""
     keys = [f"{customer}-{order.number}" for order in statement.orders]
     if statement.indexed != keys:
         wrong = sorted(set(statement.indexed) ^ set(keys))

@@ -96,7 +96,7 @@ class Drill:
             await self.check_production()
 
     async def check_production(self) -> None:
-        """Check that production has the whole history, and has run the timer and the job of each order."""
+        """Check that production has every acknowledged write, and has run each order's timer and job."""
         cut = await self.traffic.compare(self.website)
         check_complete(cut)
         statements = await self.traffic.wait_until_paid(self.website)
@@ -111,7 +111,10 @@ class Drill:
         report(f"{worker} has charged all {len(writes)} new orders")
 
     async def export(self, source: str, name: str, until: int | None = None) -> Cut:
-        """Export a backup or the archive, and compare it with the history up to `until`, or with all of it."""
+        """Export a backup or the archive to SQLite, and return which of the clients' writes it has and lacks.
+
+        It must have exactly the writes up to the Unix time `until`, or without that, all acknowledged ones.
+        """
         option = "" if until is None else f" --until {timestamp(until)}"
         await self.deployment.casty(f"export {source} {name}.db{option}")
         cut = self.traffic.compare_export(self.folder / f"{name}.db")
@@ -123,7 +126,7 @@ class Drill:
         return cut
 
     async def start_embedded(self, **options: object) -> None:
-        """Start the web server with its embedded node, by the same entry point whether it has data or not."""
+        """Start the web server with its embedded node, first restoring from the archive if it has no data."""
         await self.deployment.casty("restore backups n1 --node-id n1 --if-missing --take-over --resume")
         await self.deployment.start_web(
             "web", directory="n1", archive="backups", transaction_timeout=TRANSACTION_SECONDS, **options
@@ -148,14 +151,17 @@ class Drill:
         return destroyed
 
     async def accept_loss(self, destroyed: float) -> None:
-        """Check that a restore lacks only writes within the archive's window, and continue without them."""
+        """Check that a restore lacks only writes from just before the time `destroyed`, and forget those."""
         cut = await self.traffic.compare(self.website)
         seconds = check_window(cut, destroyed)
         report(f"restored {len(cut.kept)} writes; the last {seconds:.1f} s are lost ({len(cut.lost)} writes)")
         self.traffic.forget_lost(cut)
 
     async def replace_cluster(self, until: int | None = None) -> None:
-        """Restore n1 as the archive's new owner, and add the other members. The cluster stays paused."""
+        """Restore n1 from the archive as its new owner, optionally to the time `until`, and add n2 and n3.
+
+        Background work stays paused until `casty actors resume`.
+        """
         option = "" if until is None else f" --until {timestamp(until)}"
         await self.deployment.casty(f"restore backups n1 --node-id n1{option} --take-over")
         await self.deployment.start_members(*MEMBERS)
@@ -214,7 +220,10 @@ class Drill:
         report("the worker's certificate cannot read a customer")
 
     async def wait_for_refusal(self, reason: str) -> None:
-        """Query a customer with the first worker's key until the error mentions `reason`."""
+        """Query a customer with the `payments` worker's certificate until the error mentions `reason`.
+
+        Raise CheckError if the query succeeds or time runs out.
+        """
         cert, key, _ = self.deployment.tls_files("payments")
         tls = casty.TLS(cert, key, str(self.folder / "first-ca.pem"))
         deadline = time.monotonic() + RETRY_SECONDS
@@ -234,7 +243,7 @@ class Drill:
                     raise CheckError("a certificate that is limited to one job has read a customer")
 
     async def choose_victim(self) -> str:
-        """Return the leader, and record the time of the fault that it is about to suffer."""
+        """Return the name of the leader, which the caller is about to disrupt, and record the time."""
         leader = await self.deployment.find_leader()
         self.failover_times.append(math.ceil(time.time()))
         report(f"the leader is {leader}")

@@ -61,7 +61,7 @@ class Website:
 
 
 class Traffic:
-    """One task for each customer and shopper, and the history of their writes to production."""
+    """Simulated users who keep placing orders and filling baskets, and the history of their writes."""
 
     def __init__(self, website: Website) -> None:
         self.website = website
@@ -75,7 +75,7 @@ class Traffic:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run the clients from shortly before the block, and wait for their last replies after it."""
+        """Keep the clients writing from shortly before the block to its end, and await their last replies."""
         self._is_stopping = False
         async with asyncio.TaskGroup() as group:
             self._tasks = [group.create_task(self._run_client(client)) for client in self.history]
@@ -97,7 +97,7 @@ class Traffic:
                 return
 
     def forget_lost(self, cut: Cut) -> None:
-        """Continue the history from a restore. The clients reuse the references of the lost orders."""
+        """Remove the writes that a restore lost from the history, so that the clients reuse their numbers."""
         self.history = {
             client: [write for write in cut.kept if write.client == client] for client in self.history
         }
@@ -143,7 +143,11 @@ class Traffic:
         return statements
 
     async def compare(self, website: Website) -> Cut:
-        """Check that the cluster behind `website` has a prefix of the history, and enforces its index."""
+        """Return which of the clients' writes the cluster behind `website` has, and which it lacks.
+
+        Raise CheckError unless it has exactly the writes up to some point, and its unique index rejects a
+        duplicate.
+        """
         stored: dict[str, Stored] = {}
         for customer, statement in (await self.read_statements(website)).items():
             stored[customer] = Stored(
@@ -157,7 +161,10 @@ class Traffic:
         return check_prefix(self.history, stored)
 
     def compare_export(self, path: Path) -> Cut:
-        """Check that the SQLite file of `casty export` has a prefix of the history."""
+        """Return which of the clients' writes the SQLite file of `casty export` has, and which it lacks.
+
+        Raise CheckError unless it has exactly the writes up to some point.
+        """
         stored = {client: Stored(0, {}) for client in self.history}
         with closing(sqlite3.connect(path)) as database:
             for customer, writes in database.execute("SELECT _key, writes FROM customer"):
@@ -172,5 +179,5 @@ class Traffic:
 
 
 def stored_basket(prices: Mapping[str, int]) -> Stored:
-    """Convert a basket from JSON, in which the items' numbers are text."""
+    """Return a basket's item count and prices, given its JSON form, in which the items' numbers are text."""
     return Stored(len(prices), {int(number): cents for number, cents in prices.items()})

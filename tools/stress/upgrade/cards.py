@@ -1,4 +1,4 @@
-"""Actors that get a unique index after the old version has written them."""
+"""Actors for the upgrade drill, which the old Casty version stores and the new one must index uniquely."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CARDS: Final = 50
 
 
 class Card(ReplicatedActor[int]):
-    """A bank card. Its message is the card's number."""
+    """A replicated actor for a bank card, which stores each message as the card's number."""
 
     def __init__(self) -> None:
         self.number = 0

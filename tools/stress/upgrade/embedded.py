@@ -65,7 +65,10 @@ class Embedded(Processes):
         await self._start(NAME, version, "embedded", directory=str(self._nodes.folder / directory), **options)
 
     async def _verify(self, replies: dict[Transfer, Reply], statements: list[Statement]) -> list[Statement]:
-        """Check the stored accounts and idempotency keys. Then make more transfers, as `_transfer` does."""
+        """Check that the accounts equal `statements`, and that each resent transfer gets its original reply.
+
+        Then make more transfers, and return the accounts' new statements.
+        """
         node = f"the embedded node ({self.versions[NAME]})"
         if await self._statements(NAME) != statements:
             raise CheckError(f"{node} sees other accounts than those that were stored")

@@ -1,4 +1,4 @@
-"""Two indexes and two types of distributed actor, which need store format 5."""
+"""The upgrade drill's features that need store format 5: two indexes, and two types of distributed actor."""
 
 from __future__ import annotations
 
@@ -58,5 +58,5 @@ def declare(system: DistributedActorSystem) -> None:
 
 
 def declare_halls(system: DistributedActorSystem) -> None:
-    """Declare the halls, which are like rooms but run only on the non-member host."""
+    """Declare `hall`, a second distributed actor type like `room`, which only the non-member node hosts."""
     system.distribute("hall", partial(Room, system))

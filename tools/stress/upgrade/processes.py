@@ -132,7 +132,11 @@ class Processes:
             raise CheckError(f"{name} ({self.versions[name]}) has store format {found}; expected {expected}")
 
     async def _check_features(self, names: Sequence[str]) -> None:
-        """Wait until the indexes match their actors, and these nodes reach the same instance of each room."""
+        """Check the indexes and distributed actors through each of these processes, waiting until they answer.
+
+        The indexes must match their actors and reject a duplicate, and all must reach one instance of each
+        room.
+        """
         for name in names:
             await self._check_index(name)
             await self._check_uniqueness(name)

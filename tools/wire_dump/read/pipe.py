@@ -56,9 +56,9 @@ class Pipe:
             signal.signal(signal.SIGINT, self._on_sigint)
 
     def wait(self) -> bool:
-        """Wait for input, and return True if `read` would not block, or False after `TICK_SECONDS` of waiting.
+        """Return True as soon as `read` would not block, or False when it is time for a `Tick`.
 
-        The waiting time adds up across calls.
+        A tick is due after each `TICK_SECONDS` of waiting, added up across calls.
         """
         if self.is_interrupted:
             return True

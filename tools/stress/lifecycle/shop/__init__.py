@@ -1,1 +1,1 @@
-"""The drill's application. Each release is an edited copy of this package, so its imports are relative."""
+"""The shop that the `lifecycle` stress test runs. Each release is an edited copy, so imports are relative."""

@@ -24,7 +24,7 @@ LEASE_SECONDS: Final = 4.0
 
 @dataclass(frozen=True)
 class Charge(Job[str]):
-    """A job whose result is the name of the worker that ran it."""
+    """A job that stands for charging an order. Its result is the name of the worker that ran it."""
 
     heartbeat_timeout = 3
     max_crashes = None
@@ -209,7 +209,10 @@ class ListItems(Request[dict[int, int]]):
 
 
 class Basket(casty.Actor[AddItem | ListItems]):
-    """A basket that answers from memory, so a second instance or a stale checkpoint would lose items."""
+    """A distributed actor that saves each new item to its `Checkpoint`, and lists its items from memory.
+
+    A second instance or a stale checkpoint would therefore show up as lost items.
+    """
 
     def __init__(self, key: str, lease: Lease) -> None:
         self.key = key
@@ -232,7 +235,7 @@ class Basket(casty.Actor[AddItem | ListItems]):
 
 
 def setup(system: casty.DistributedActorSystem) -> None:
-    """Set up a member, which leaves the jobs to `casty worker`."""
+    """Declare the shop's actors on a member. Jobs are left to a separate `casty worker` process."""
     system.replicate("customer", Customer)
     system.replicate("order", Order)
     system.replicate("checkpoint", Checkpoint)
