@@ -27,9 +27,10 @@ class Scenario:
         self.report(1, Status(term=2, vote=1, leads=True, log=log(2, 2, 2)))
 
     def report(self, number: int, status: Status, *, answers: int = 0, is_synced: bool = True) -> None:
-        """Set the status of node `number`, and run the checks.
+        """Set the status of node `number`, and run the checks, which raise `Violation` if a rule is broken.
 
-        `answers` is the node that it responds to, or 0.
+        `answers` is the number of the node that it responds to, or 0. `is_synced` says whether the status is on
+        disk.
         """
         node = self.nodes[number - 1]
         before = node.status
@@ -59,7 +60,9 @@ class Scenario:
 def test_bug_is_reported_by_its_cause(
     bug: str, size: int, broken: Property, detail: str, tmp_path: Path
 ) -> None:
-    """[LIBRARY-2], [LIBRARY-4], [LIBRARY-6]."""
+    """[LIBRARY-2], [LIBRARY-4], [LIBRARY-6] For each bug planted in a toy Raft, the report names the broken
+    property and the faulty step.
+    """
     failure = explore(tmp_path, toy(bug), 100, leader_churn, size)
     assert broken_property(failure) == broken
     assert failure is not None
@@ -76,7 +79,9 @@ def test_correct_variant_passes_leader_churn(variations: str, tmp_path: Path) ->
 
 
 def test_sole_voter_leads_and_commits_alone() -> None:
-    """[LIBRARY-2], [LIBRARY-4] The two learners neither vote nor count toward a majority."""
+    """[LIBRARY-2], [LIBRARY-4] The checker lets the only voter elect itself and commit, but reports a learner
+    that leads.
+    """
     scenario = Scenario()
     leader = scenario.nodes[0]
     scenario.checker.voters = [leader]
@@ -88,7 +93,7 @@ def test_sole_voter_leads_and_commits_alone() -> None:
 
 
 def test_pre_votes_do_not_elect_a_leader() -> None:
-    """[LIBRARY-2]."""
+    """[LIBRARY-2] The checker reports a leader that got a response from another node, but not its vote."""
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1), answers=3)
     with pytest.raises(Violation, match="n3 leads term 3, but only n3 voted for it"):
@@ -118,7 +123,9 @@ def test_node_may_leave_the_term_of_its_pre_vote_but_not_one_in_which_it_answere
 def test_only_a_snapshot_may_replace_acknowledged_entries_of_the_current_term(
     first: int, terms: tuple[int, ...], is_allowed: bool
 ) -> None:
-    """[LIBRARY-6]."""
+    """[LIBRARY-6] The checker reports a follower that drops acknowledged entries, unless a snapshot covers
+    them.
+    """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
     status = Status(term=2, vote=1, first=first, log=log(*terms))
@@ -130,14 +137,20 @@ def test_only_a_snapshot_may_replace_acknowledged_entries_of_the_current_term(
 
 
 def test_entry_of_a_later_term_may_replace_acknowledged_entries() -> None:
-    """[LIBRARY-6] The conflict proves that the entries were never committed, whichever term n2 is in."""
+    """[LIBRARY-6] The checker lets a follower overwrite acknowledged entries with an entry of a later term.
+
+    The conflict proves that the entries were never committed, whichever term n2 is in.
+    """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
     scenario.report(2, Status(term=2, vote=1, log=log(2, 4)), answers=1)
 
 
 def test_voter_may_disregard_entries_that_it_is_still_writing() -> None:
-    """[LIBRARY-4] n1 wrote its entries in parallel, and n2 answered a heartbeat before it had synced them."""
+    """[LIBRARY-4] The checker accepts a vote for a candidate that lacks only the voter's unsynced entries.
+
+    n1 wrote its entries in parallel, and n2 answered a heartbeat before it had synced them.
+    """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1, log=log(2)), answers=1)
     scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1, is_synced=False)
@@ -160,7 +173,11 @@ def test_log_that_ends_in_a_snapshot_is_not_taken_for_an_empty_one() -> None:
 
 @pytest.mark.parametrize("has_own_entry", [False, True])
 def test_entry_of_an_earlier_term_is_committed_only_with_one_of_the_current_term(has_own_entry: bool) -> None:
-    """[LIBRARY-4] As in Figure 8 of the paper, n3 has a competing entry of a later term."""
+    """[LIBRARY-4] The checker reports a leader that commits an old entry before replicating one of its own
+    term.
+
+    As in Figure 8 of the Raft paper, n3 has a competing entry of a later term.
+    """
     scenario = Scenario()
     scenario.report(2, Status(term=3, vote=3))
     scenario.report(3, Status(term=3, vote=3, leads=True, log=log(3)))

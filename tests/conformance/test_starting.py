@@ -1,4 +1,8 @@
-"""The suite refuses launchers, says why a command does not start, and tells dying children from leftovers."""
+"""How the conformance suite starts and stops the node under test.
+
+It refuses launchers such as `go run`, which run the node as a child process. It explains why a command does not
+start, and reports only those child processes that outlive a graceful exit.
+"""
 
 from __future__ import annotations
 

@@ -89,7 +89,10 @@ input()
 
 @pytest.mark.needs("strace")
 def test_executed_and_forked_nodes_allow_the_suite_to_trace_them(tmp_path: Path) -> None:
-    """The test observes the system call, because its effect shows only on a kernel with Yama."""
+    """Every node process calls `prctl(PR_SET_PTRACER)` with the suite's pid, so that strace can attach.
+
+    The test observes the system call, because its effect shows only on a kernel with Yama.
+    """
     (tmp_path / "node.py").write_text(IDLE_NODE)
     strace = ("strace", "-f", "--seccomp-bpf", "-o", "calls.txt", "-e", "trace=prctl")
 
@@ -102,7 +105,10 @@ def test_executed_and_forked_nodes_allow_the_suite_to_trace_them(tmp_path: Path)
 
 @pytest.mark.needs("strace", "tmpfs")
 def test_strace_that_cannot_attach_is_reported_with_advice(tmp_path: Path) -> None:
-    """In a user namespace of its own, strace can trace its children but no other process, as under Yama."""
+    """If strace cannot attach to a process, the check of prerequisites names the `sysctl` that allows it.
+
+    To imitate Yama, strace runs in its own user namespace, where it can trace only its children.
+    """
     strace = tmp_path / "strace"
     strace.write_text(f'#!/bin/sh\nexec unshare --map-current-user {shutil.which("strace")} "$@"\n')
     strace.chmod(0o755)

@@ -1,4 +1,4 @@
-"""The internals that the tests of distributed actors need."""
+"""Helpers that give the tests of distributed actors access to Casty's private state and built-in actors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ def relayed_call_count(member: DistributedActorSystem) -> int:
 
 
 async def ask_relay(client: Client, request: object) -> Any:
-    """Send any value to the leader's `$relay`, and return the outcome."""
+    """Send a raw request to `$relay`, the leader's service that forwards clients' calls, and return
+    its reply.
+    """
     return await parts_of_client(client).leader.ask("$relay", request)
 
 

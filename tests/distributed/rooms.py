@@ -1,4 +1,4 @@
-"""A distributed actor that records its life in a journal, for the tests of this package."""
+"""`Room`, the distributed actor that these tests call, and `Journal`, which records what its instances do."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ request_id: ContextVar[str] = ContextVar("request_id", default="none")
 
 @dataclass(frozen=True)
 class Where(Request[tuple[str, int]]):
-    """Asks for the instance's node id and token."""
+    """A request for the id of the node that runs a room, and the room's fencing token."""
 
 
 @dataclass(frozen=True)
 class Note(Request[int]):
-    """Records `number` in the journal after working for `seconds`."""
+    """A request to sleep for `seconds`, record `number` in the journal, and reply with it."""
 
     number: int
     seconds: float = 0.0
@@ -55,7 +55,7 @@ type Message = Where | Note | Stop | SelfRef | Relay
 
 @dataclass
 class Journal:
-    """What the instances on all nodes have done."""
+    """A record of what the `Room` instances on all nodes did, with settings that delay or fail their hooks."""
 
     start_seconds: float = 0.0
     stop_seconds: float = 0.0
@@ -68,7 +68,7 @@ class Journal:
     has_stopped_one: asyncio.Event = field(default_factory=asyncio.Event)
 
     def host(self, system: DistributedActorSystem) -> None:
-        """Make a node a host of rooms that write to this journal."""
+        """Register `Room` on a node as the distributed actor type "room", with this journal."""
         system.distribute("room", partial(Room, journal=self), duration=DURATION)
 
 

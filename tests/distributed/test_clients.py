@@ -132,7 +132,11 @@ async def test_each_error_names_the_message_and_states_its_effect(cluster: Clust
 
 @pytest.mark.usefixtures("parrots")
 async def test_context_variables_reach_the_actor_and_the_interceptor_sees_each_call(cluster: Cluster) -> None:
-    """[ACTOR-132] SHARD-8: A context that a client may not send is dropped, and its message still runs."""
+    """[ACTOR-132] SHARD-8: A client's context variables reach the actor, and its interceptor sees each ask and
+    send.
+
+    If a variable holds a value that clients may not send, the message runs without the context.
+    """
     seen: list[tuple[str, str, object]] = []
 
     @contextlib.contextmanager
@@ -153,7 +157,11 @@ async def test_context_variables_reach_the_actor_and_the_interceptor_sees_each_c
 
 
 async def test_closing_waits_for_calls_and_failed_sends_become_dead_letters(cluster: Cluster) -> None:
-    """[ACTOR-67] [ACTOR-132]"""
+    """[ACTOR-67] [ACTOR-132] Closing a client lets a running ask finish, and later asks raise
+    SystemStoppedError.
+
+    A send to a type without a host, or after the close, becomes a dead letter.
+    """
     letters: list[DeadLetter] = []
     await cluster.start(1, Journal().host)
     async with cluster.connect(on_dead_letter=letters.append) as client:
@@ -253,7 +261,10 @@ async def test_effects_are_true_and_calls_stay_in_order_through_failovers(cluste
 async def test_waiting_calls_count_against_the_quota_and_end_with_their_client(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-87] SHARD-7: A client that floods the leader is refused, and another one still gets its share."""
+    """[ACTOR-87] SHARD-7: A client that floods the leader gets OverloadedError, while another is still served.
+
+    When the flooding client closes, the leader drops its waiting calls, which fail with the effect "maybe".
+    """
     monkeypatch.setattr(admission, "POOL_BYTES", 10 * admission.RELAYED_CALL_BYTES)
     await cluster.start(1, host_parrots)
     leader = cluster.systems["n1"]
@@ -274,7 +285,9 @@ async def test_waiting_calls_count_against_the_quota_and_end_with_their_client(
 
 
 async def test_malformed_requests_reach_no_actor(cluster: Cluster) -> None:
-    """SHARD-7, SHARD-8"""
+    """SHARD-7, SHARD-8: A relay request that is malformed, or comes from the wrong kind of peer, starts no
+    actor.
+    """
     journal = Journal()
     system = await cluster.start(1, journal.host)
     await host_of(system.ref("room/other", Room))
@@ -309,7 +322,9 @@ async def test_malformed_requests_reach_no_actor(cluster: Cluster) -> None:
 async def test_an_older_node_refuses_the_call_and_the_error_says_what_to_upgrade(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, old: str
 ) -> None:
-    """SHARD-7, SHARD-8"""
+    """SHARD-7, SHARD-8: If the leader or host runs Casty 0.5, a client's call raises NotSentError, naming which
+    to upgrade.
+    """
     await cluster.start(1)
     await cluster.add_node(host_parrots)
     {"member": lead_like_0_5, "host": host_like_0_5}[old](monkeypatch)
@@ -321,7 +336,10 @@ async def test_an_older_node_refuses_the_call_and_the_error_says_what_to_upgrade
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_a_blocking_client_with_a_client_certificate_calls_distributed_actors(tmp_path: Path) -> None:
-    """[ACTOR-68] [ACTOR-132]"""
+    """[ACTOR-68] [ACTOR-132] Over TLS, a blocking client can ask, send, and pass refs and context variables.
+
+    It cannot send an `Internal` message.
+    """
     issuer = authority(tmp_path)
 
     def call(seed: str) -> None:

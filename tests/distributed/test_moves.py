@@ -26,7 +26,9 @@ async def start_with_one_host(cluster: Cluster, journal: Journal) -> tuple[Distr
 
 
 async def test_actors_spread_over_the_hosts_and_each_key_has_one(cluster: Cluster) -> None:
-    """[ACTOR-109] Calls from every node reach the same instance."""
+    """[ACTOR-109] Actors spread over all three hosts, and calls from every node reach the same instance of
+    each.
+    """
     journal = Journal()
     system = await cluster.start(3, journal.host)
     await asyncio.sleep(1)
@@ -52,7 +54,11 @@ async def test_a_node_that_has_already_called_a_type_can_begin_to_host_it(cluste
 
 
 async def test_a_scale_out_and_a_rolling_restart_lose_and_reorder_nothing(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-111] [ACTOR-112] Sends and overlapping asks continue throughout."""
+    """[ACTOR-110] [ACTOR-111] [ACTOR-112] Sends and asks run exactly once and in order while hosts join and
+    restart.
+
+    Each new instance of an actor gets a higher fencing token.
+    """
     journal = Journal(start_seconds=0.02, stop_seconds=0.05)
     system = await cluster.start(3, journal.host)
     keys = [str(key) for key in range(8)]
@@ -85,7 +91,9 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 async def test_a_new_host_takes_idle_shards_rather_than_busy_ones(cluster: Cluster) -> None:
-    """[ACTOR-112] Handlers that outlast the `stop_timeout` finish, and the new host gets its share at once."""
+    """[ACTOR-112] A new host gets half of the shards at once, without interrupting the old host's long
+    handlers.
+    """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
     busy = asyncio.gather(*(room(system, key).ask(Note(1, 20), timeout=30) for key in range(40)))
@@ -100,7 +108,11 @@ async def test_a_new_host_takes_idle_shards_rather_than_busy_ones(cluster: Clust
 async def test_a_moving_actor_finishes_a_backlog_longer_than_the_stop_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, is_leaving: bool
 ) -> None:
-    """[ACTOR-112] More than half of the shards are busy, so some of those have to move."""
+    """[ACTOR-112] An actor handles all queued messages before it moves, even if together they exceed
+    `stop_timeout`.
+
+    More than half of the shards are busy, so some of those have to move.
+    """
     monkeypatch.setattr(Room, "stop_timeout", 1.0)
     journal = Journal()
     system = await cluster.start(1)
@@ -140,7 +152,10 @@ async def test_a_busy_actor_on_a_leaving_host_does_not_block_the_rest_of_its_sha
 
 
 async def test_steady_short_calls_do_not_prolong_a_shutdown(cluster: Cluster) -> None:
-    """[ACTOR-112] Two actors take turns, so their shard is never idle and never has a backlog."""
+    """[ACTOR-112] A host stops promptly although short calls keep arriving at one of its shards.
+
+    Two actors take turns, so their shard is never idle and never has a backlog.
+    """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
     neighbor = next(key for key in itertools.count() if shard_of(str(key)) == shard_of("busy"))
@@ -182,7 +197,10 @@ async def test_one_error_counts_the_work_that_a_shutdown_cuts_off(
 async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-112] The asks behind it go to the new instance, and the sends become dead letters."""
+    """[ACTOR-112] A stopping host cancels a handler that exceeds `stop_timeout`, and logs one error.
+
+    The asks queued behind it go to the new instance, and the sends become dead letters.
+    """
     monkeypatch.setattr(Room, "stop_timeout", 8.0)
     journal = Journal()
     letters: list[DeadLetter] = []
@@ -207,7 +225,9 @@ async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
 async def test_the_shutdown_timeout_limits_a_handover(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-112] The remaining actors are cancelled, and their `on_stop` runs."""
+    """[ACTOR-112] At its `shutdown_timeout`, a stopping host cancels the busy actors and runs their
+    `on_stop`.
+    """
     monkeypatch.setattr(Room, "stop_timeout", None)
     journal = Journal()
     system = await cluster.start(1)
@@ -223,7 +243,11 @@ async def test_the_shutdown_timeout_limits_a_handover(
 
 
 async def test_after_a_crash_calls_wait_for_the_lease_to_expire(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-114] The ask in flight has an unknown outcome, and only a call restarts the actor."""
+    """[ACTOR-110] [ACTOR-114] After a host crashes, a call waits until its lease expires, and then runs on a
+    new host.
+
+    The ask in flight has an unknown outcome, and an actor that nobody calls is not restarted.
+    """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
     ref = room(system, "a")
@@ -262,7 +286,10 @@ async def test_a_member_that_restarts_with_its_data_need_not_wait(cluster: Clust
 
 
 async def test_a_host_without_a_quorum_stops_its_actors_before_they_start_elsewhere(cluster: Cluster) -> None:
-    """[ACTOR-109] [ACTOR-115] Even a slow `on_stop` ends in time, and the host returns afterwards."""
+    """[ACTOR-109] [ACTOR-115] A host cut off from the cluster stops its actors before its lease expires.
+
+    This holds even with a slow `on_stop`. Once the partition heals, the host gets shards again.
+    """
     journal = Journal(stop_seconds=4)
     system, old = await start_with_one_host(cluster, journal)
     ref = room(system, "a")
@@ -300,7 +327,9 @@ async def test_a_paused_host_refuses_the_calls_that_it_finds_when_it_resumes(clu
 
 
 async def test_a_host_that_loses_its_lease_yields_between_shards(cluster: Cluster) -> None:
-    """[ACTOR-115] Other tasks, such as Raft's, keep running while many actors are cancelled."""
+    """[ACTOR-115] A host that loses its lease cancels its actors a few at a time, so other tasks
+    keep running.
+    """
     journal = Journal()
     system, host = await start_with_one_host(cluster, journal)
     await asyncio.gather(*(host_of(room(system, key)) for key in range(300)))

@@ -73,7 +73,9 @@ both_kinds = pytest.mark.parametrize("address", ["plain", "mirror/1"])
 
 @both_kinds
 async def test_messages_and_replies_follow_moved_classes(cluster: Cluster, address: str) -> None:
-    """[ACTOR-94], [VALUE-11]"""
+    """[ACTOR-94], [VALUE-11] A message and its reply are decoded although their classes are in another module
+    on the host.
+    """
     await start(cluster)
     old = version("a:Parcel", "a:Stage")
     await add(cluster, version("b:Parcel", "b:Stage"), hosts=True)
@@ -102,7 +104,12 @@ async def test_relayed_calls_follow_moved_classes_but_not_collisions(cluster: Cl
 
 @both_kinds
 async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Cluster, address: str) -> None:
-    """[ACTOR-94], [VALUE-3] Without `migrate`, a record may have both unknown and missing fields."""
+    """[ACTOR-94], [VALUE-3] A message class's `migrate` converts a received message whose fields have other
+    names or types.
+
+    If `migrate` raises, the call fails. A class without it ignores unknown fields and uses defaults for missing
+    ones.
+    """
     await start(cluster)
 
     def order(*fields: Any, migrate: Callable[[Any], Any] | None = None) -> Any:
@@ -139,7 +146,9 @@ async def test_a_client_follows_moves_but_not_a_hosts_collision(cluster: Cluster
 
 
 def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
-    """[CLIENT-7], [VALUE-11]"""
+    """[CLIENT-7], [VALUE-11] A client's value of a class that has changed modules is refused until the class is
+    registered.
+    """
     old = make_dataclass("Settings", ["path"])
     sender = TypeRegistry()
     sender.register(old, "old:MovedSettings")
@@ -154,7 +163,10 @@ def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
 
 
 async def test_limits_for_clients_apply_after_migrate(cluster: Cluster) -> None:
-    """[CLIENT-6] A non-member node without a certificate has the limits of a client."""
+    """[CLIENT-6] A number with a huge exponent is refused even if `migrate` produced it from a client's string.
+
+    A non-member node without a certificate has the limits of a client.
+    """
     await start(cluster)
 
     class New(pydantic.BaseModel):
@@ -209,7 +221,9 @@ async def test_a_hosts_collision_outlives_every_process(cluster: Cluster) -> Non
 
 
 async def test_a_hosts_collision_does_not_make_stored_values_unreadable(cluster: Cluster) -> None:
-    """[VALUE-11]"""
+    """[VALUE-11] A member reads stored values of a moved class, even if a non-member host has two classes of
+    that name.
+    """
     await start(cluster)
 
     async def deploy(classes: Version) -> None:
@@ -232,7 +246,10 @@ async def test_a_hosts_collision_does_not_make_stored_values_unreadable(cluster:
 async def test_no_move_is_followed_if_the_senders_collisions_are_unknown(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, report: bytes | None
 ) -> None:
-    """[VALUE-11] Casty 0.5 sends no report. Classes that have not moved keep working."""
+    """[VALUE-11] A moved class is refused if the sender's list of same-named classes is missing or invalid.
+
+    Casty 0.5 sends no such list. Classes that have not moved keep working.
+    """
     await start(cluster)
     await add(cluster, version("a:Parcel", "a:Post"), hosts=True)
     await ask(cluster, "n1", "plain", 0)
@@ -247,7 +264,11 @@ async def test_no_move_is_followed_if_the_senders_collisions_are_unknown(
 async def test_lookup_follows_a_moved_actor_class(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_coexisted: bool
 ) -> None:
-    """[ACTOR-32], [VALUE-11] All nodes of a test share their classes, so the answer's name is replaced."""
+    """[ACTOR-32], [VALUE-11] `lookup` accepts an actor class that has changed modules, unless the caller has
+    both classes.
+
+    All nodes of a test share their classes, so the test patches the class name in the answer.
+    """
     await start(cluster)
     name = f"Desk{has_coexisted}"
     desks: list[Any] = [type(name, (Mirror,), {"__module__": "new"})]

@@ -38,7 +38,9 @@ class Checkpoint(ReplicatedActor[str]):
 
 @dataclass
 class Game:
-    """An application whose players say farewell to a room, and then save to a replicated actor."""
+    """A test application whose `Player` actors, on stopping, call a `Room` and then save to a
+    replicated actor.
+    """
 
     save_seconds: float = 0.2
     rooms: Journal = field(default_factory=Journal)
@@ -63,7 +65,7 @@ class Game:
 
 
 class Player(Actor[float]):
-    """Works for the number of seconds in each message."""
+    """An actor that sleeps for the number of seconds in each message, and saves a checkpoint in `on_stop`."""
 
     def __init__(self, key: str, lease: Lease | None, game: Game) -> None:
         self.key = key
@@ -111,7 +113,11 @@ async def seconds_to_stop(cluster: Cluster, name: str, delay: float = 0.0) -> fl
 async def test_every_actor_saves_when_a_whole_deployment_stops(
     cluster: Cluster, members: int, do_members_host: bool, host_delay: float
 ) -> None:
-    """[ACTOR-112] The quorum outlasts the hosts, and a farewell that no host would take fails at once."""
+    """[ACTOR-112] When all nodes stop together, every actor's `on_stop` can still write to a replicated actor.
+
+    The members keep their quorum until the hosts are done. A call to a distributed actor that no host would
+    accept fails at once, so the shutdown stays short.
+    """
     game = Game(save_seconds=1.0)
     system = await cluster.start(members, game.store_and_host if do_members_host else game.store)
     delays = dict.fromkeys(cluster.systems, 0.0)
@@ -138,7 +144,11 @@ async def test_a_member_waits_only_if_the_quorum_needs_it(cluster: Cluster) -> N
 
 
 async def test_the_last_host_serves_its_own_jobs_while_it_is_not_ready(cluster: Cluster) -> None:
-    """[ACTOR-112] A worker's `stop_timeout` counts even if it exceeds the `shutdown_timeout`."""
+    """[ACTOR-112] A stopping node reports that it is not ready, but its running job can still call a
+    distributed actor.
+
+    The job gets its worker's whole `stop_timeout`, even if that exceeds the `shutdown_timeout`.
+    """
     journal = Journal()
 
     def setup(system: DistributedActorSystem) -> None:
@@ -162,7 +172,9 @@ async def test_the_last_host_serves_its_own_jobs_while_it_is_not_ready(cluster: 
 
 
 async def test_the_last_host_lets_an_ordinary_actor_finish_its_mailbox(cluster: Cluster) -> None:
-    """[ACTOR-112]"""
+    """[ACTOR-112] While the only host stops, an ordinary actor's queued messages can still call a distributed
+    actor.
+    """
     journal = Journal()
     await cluster.start(1, journal.host)
 
@@ -195,7 +207,10 @@ async def test_handlers_that_never_finish_cannot_use_the_time_for_the_saves(clus
 async def test_the_deadline_holds_when_nothing_finishes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-26] Handlers and hooks hang, and no leader confirms a send. Errors count what was cut off."""
+    """[ACTOR-26] A shutdown meets its deadline although handlers and `on_stop` hang, and the leader is gone.
+
+    The unconfirmed send becomes a dead letter, and the logged errors count the cancelled saves.
+    """
     monkeypatch.setattr(Player, "stop_timeout", None)
     game = Game(save_seconds=3600.0)
     letters: list[DeadLetter] = []

@@ -31,7 +31,10 @@ async def assert_calls_fail_at_once(system: DistributedActorSystem) -> None:
 async def test_nothing_is_written_before_the_format_is_active(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-106] SHARD-6: A call is enough to make a leader activate the format."""
+    """[ACTOR-106] SHARD-6: Under store format 4, calls fail at once, and no lease or shard table is stored.
+
+    Once format 5 is allowed, a call makes the leader activate it, and succeeds.
+    """
     system = await cluster.start(1, keep_format_4)
     host = await cluster.add_node(Journal().host)
     await asyncio.sleep(5)
@@ -74,7 +77,9 @@ async def test_a_new_cluster_needs_no_operator_even_if_only_non_members_host() -
 
 @pytest.mark.extended
 async def test_embedded_mode_hosts_actors_across_restarts(tmp_path: Path) -> None:
-    """[ACTOR-110] The shutdown runs `on_stop`."""
+    """[ACTOR-110] An embedded node stops its distributed actors on exit, and gives them higher tokens after a
+    restart.
+    """
     journal = Journal()
     tokens: list[int] = []
     for _ in range(2):
@@ -87,7 +92,11 @@ async def test_embedded_mode_hosts_actors_across_restarts(tmp_path: Path) -> Non
 
 @pytest.mark.extended
 async def test_hosts_and_callers_follow_a_restored_cluster(tmp_path: Path) -> None:
-    """[ACTOR-109] [ACTOR-110] The backup lists a host that is gone, and an old lease of one that remains."""
+    """[ACTOR-109] [ACTOR-110] After a restore from backup, all actors run on the surviving host, with higher
+    fencing tokens.
+
+    The backup lists a host that is gone, and an old lease of one that remains.
+    """
     port = free_port()
     seed = f"127.0.0.1:{port}"
     journal = Journal()

@@ -1,4 +1,4 @@
-"""The shard table: its transitions, its messages, and how long it exists."""
+"""The shard table, which assigns a distributed actor type's shards to hosts: its changes and its lifetime."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ID = bytes(16)
 
 
 def test_the_shard_of_a_key_is_its_crc_32() -> None:
-    """SHARD-1: The check value of CRC-32 is 0xCBF43926."""
+    """SHARD-1: A key's shard is the low byte of its CRC-32, which is 0xCBF43926 for "123456789"."""
     assert shard_of("123456789") == 0x26
 
 
@@ -54,7 +54,9 @@ def test_shards_settle_evenly_and_move_only_as_needed(seed: int) -> None:
 
 
 async def test_invalid_messages_change_nothing(cluster: Cluster) -> None:
-    """SHARD-1, SHARD-2"""
+    """SHARD-1, SHARD-2: Malformed or stale messages, and invalid names of host leases, leave the shard tables
+    unchanged.
+    """
     system = await cluster.start(1, Journal().host)
     await host_of(room(system, "a"))
     before = tables_of(cluster.systems["n1"])
@@ -94,7 +96,11 @@ async def test_a_type_has_at_most_256_hosts(cluster: Cluster) -> None:
 
 
 async def test_the_table_outlives_a_crash_of_the_last_host_but_not_its_shutdown(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-114] SHARD-3: Tokens keep rising after the table was deleted."""
+    """[ACTOR-110] [ACTOR-114] SHARD-3: The shard table remains if its last host crashes, and is deleted if that
+    host stops.
+
+    Fencing tokens keep rising after the table was deleted.
+    """
     system = await cluster.start(1)
     member = cluster.systems["n1"]
     host = await cluster.add_node(Journal().host)
@@ -113,7 +119,7 @@ async def test_the_table_outlives_a_crash_of_the_last_host_but_not_its_shutdown(
 
 
 async def test_revoking_a_hosts_lease_frees_its_shards(cluster: Cluster) -> None:
-    """SHARD-2, REPAIR-5"""
+    """SHARD-2, REPAIR-5: Breaking a crashed host's lease removes the host from the shard table at once."""
     system = await cluster.start(1)
     member = cluster.systems["n1"]
     host = await cluster.add_node(Journal().host)
@@ -130,7 +136,9 @@ async def test_revoking_a_hosts_lease_frees_its_shards(cluster: Cluster) -> None
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_an_operator_can_delete_only_a_table_without_hosts(capsys: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-114] SHARD-3"""
+    """[ACTOR-114] SHARD-3: `casty actors delete` refuses a shard table until its last host has released its
+    lease.
+    """
     async with node(size=1, node_id="n1") as member:
         await member.wait_ready()
         await tell_built_in(member, "$shards/room", "look")

@@ -1,4 +1,7 @@
-"""The shared board while its servers restart and crash: in two browsers, and in virtual time."""
+"""The `rooms` example, a shared drawing board, while its servers restart and crash.
+
+One test uses two real browsers, and the others run in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +159,9 @@ async def test_a_room_survives_a_graceful_move_and_a_crash(cluster: Cluster) -> 
 
 
 async def test_a_fenced_room_stops_without_overwriting_the_checkpoint(cluster: Cluster) -> None:
-    """[ACTOR-110] Loading with a higher token is enough to refuse the saves of the previous instance."""
+    """[ACTOR-110] Once the checkpoint is loaded with a higher fencing token, the running room cannot save, and
+    stops.
+    """
     system = await cluster.start(1, rooms.setup)
     room = system.ref("room/lobby", Room)
     checkpoint = system.ref("checkpoint/lobby", Checkpoint)
@@ -176,7 +181,9 @@ async def test_a_fenced_room_stops_without_overwriting_the_checkpoint(cluster: C
 async def test_a_room_stops_once_it_is_idle_and_empty(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-113] The next viewer starts the room again, with its board."""
+    """[ACTOR-113] An idle room stops only after its last viewer has left. The next viewer restarts it with its
+    board.
+    """
     monkeypatch.setattr(rooms, "IDLE_SECONDS", 5.0)
     system = await cluster.start(1, rooms.setup)
     room = system.ref("room/lobby", Room)

@@ -77,7 +77,10 @@ async def test_an_outage_is_visible_until_it_ends_and_does_not_stop_a_deploy(
 
 
 def report_with(**archives: dict[str, Any] | None) -> Report:
-    """Return a report on three voters, led by n1, and the learner n4. Unnamed members report no archive."""
+    """Return a status report on three voters, led by n1, and the learner n4.
+
+    `archives` gives the archive status of each member by node id. The other members report no archive.
+    """
     members = test_report.rows("n1", "n2", "n3", learner="n4")
     nodes = test_report.cluster("n1", "n2", "n3", "n4", members=members)
     for node_id, archive in archives.items():
@@ -146,7 +149,11 @@ def test_a_member_that_does_not_answer_is_not_said_to_lack_the_archive() -> None
 async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_that_never_expire(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-127]"""
+    """[ACTOR-127] `casty erase` prints how long the archive keeps deleted data, and names other clusters'
+    backups there.
+
+    It succeeds even if the archive cannot be listed.
+    """
     system = await cluster.start(1, setup_notes, archive=URL, archive_days=3)
     await write(system, "note")
     await asyncio.sleep(12)
@@ -169,7 +176,10 @@ async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_t
 
 
 async def member(folder: Path, archive: str) -> DistributedActorSystem:
-    """Return a node whose cluster exists already, so that it starts even if its archive is missing."""
+    """Return an unstarted node that archives to `folder / archive`.
+
+    Its cluster is created first, so that the node can start even if that directory is missing.
+    """
     async with node(size=1, node_id="n1", persistence_dir=folder / "data") as first:
         await first.wait_ready(BOUND)
     return node(size=1, node_id="n1", persistence_dir=folder / "data", archive=folder / archive)
@@ -177,7 +187,10 @@ async def member(folder: Path, archive: str) -> DistributedActorSystem:
 
 @pytest.mark.real_time
 async def test_the_http_port_shows_the_error_only_with_browsing_on(tmp_path: Path) -> None:
-    """The error quotes the name of the missing directory, which stands in for application data."""
+    """The HTTP port reports a failing archive, but hides the error's text unless browsing is on.
+
+    The error quotes the name of the missing directory, which stands in for application data.
+    """
     async with await member(tmp_path, KEY) as system:
         await system.wait_ready(BOUND)
         await until(lambda: status_of(system).error)

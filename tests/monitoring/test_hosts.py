@@ -48,7 +48,7 @@ def host_rooms(system: DistributedActorSystem) -> None:
 
 
 async def start_rooms(system: DistributedActorSystem, count: int) -> Counter[str]:
-    """Start `count` rooms, and return how many run on each node."""
+    """Start `count` distributed `Room` actors, and return how many run on each node."""
     refs = [system.ref(f"room/{KEY}-{number}", Room) for number in range(count)]
     return Counter([await ref.ask("where", timeout=BOUND) for ref in refs])
 
@@ -60,7 +60,7 @@ async def distributed_metrics(system: DistributedActorSystem) -> dict[str, float
 
 
 async def room_status(system: DistributedActorSystem) -> dict[str, Any]:
-    """Return what `casty status --json` says about the rooms."""
+    """Return the section of `casty status --json` for the distributed actor type "room"."""
     summary = json.loads(json.dumps((await fetch_report(system)).summary(), default=bytes.hex))
     status: dict[str, Any] = summary["distributed"]["room"]
     return status
@@ -103,7 +103,11 @@ async def test_status_and_metrics_count_the_actors_of_members_and_non_members(cl
 
 
 async def test_shards_need_attention_after_the_last_host_crashes_until_it_is_retired(cluster: Cluster) -> None:
-    """The member neither hosts nor calls the type, so it knows of the type only from its store."""
+    """Status and metrics report unhosted shards once the only host has crashed and its lease has expired.
+
+    The warning ends when the host restarts, and the type disappears when it stops gracefully. The member
+    neither hosts nor calls the type, so it knows of the type only from its store.
+    """
     system = await cluster.start(1)
     host = await cluster.add_node(host_rooms)
     await start_rooms(system, 1)

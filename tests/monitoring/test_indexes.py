@@ -89,7 +89,7 @@ def users(kind: type[User]) -> Setup:
 
 
 async def start(cluster: Cluster, kind: type[User], *emails: str, **options: Any) -> Deploy:
-    """Start three members, and store the users 0, 1, ... with these email addresses."""
+    """Start three members, store the users 0, 1, ... with these email addresses, and return the deployment."""
     deploy = await Deploy(cluster, users(kind)).start(**options)
     for number, email in enumerate(emails):
         await deploy.ask(f"user/{number}", email)
@@ -162,7 +162,10 @@ async def test_a_stuck_build_fails_the_deploy_and_the_status_until_it_is_repaire
 async def test_a_stuck_build_does_not_hold_up_its_fix_or_a_rollback(
     cluster: Cluster, remedy: type[User]
 ) -> None:
-    """[ACTOR-122] The stuck leader is restarted last, so waiting for its build would never end."""
+    """[ACTOR-122] A rolling deploy of a fix or a rollback succeeds while an index build is stuck.
+
+    The stuck leader is restarted last, so waiting for its build would never end.
+    """
     deploy = await start(cluster, User, "a", EMAIL)
     await deploy.roll(users(Failing))
     assert await deploy.exit_status() == 1
@@ -175,7 +178,11 @@ async def test_a_stuck_build_does_not_hold_up_its_fix_or_a_rollback(
 async def test_a_deploy_does_not_wait_for_an_index_that_needs_an_upgraded_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-120] No member activates store format 5, so waiting would not help."""
+    """[ACTOR-120] A rolling deploy continues, and the status says why, if the leader is too old to build a new
+    index.
+
+    No member activates store format 5, so waiting would not help.
+    """
     monkeypatch.setattr(Pipeline, "format_refusal", lambda self: "the leader stands in for Casty 0.5")
     deploy = await start(cluster, User, "a")
     for node_id in NODES:
@@ -230,7 +237,11 @@ def test_malformed_indexes_from_a_peer_never_break_the_report(junk: Any) -> None
 async def test_a_deploy_stops_if_an_index_method_was_changed_but_not_renamed(
     cluster: Cluster, kind: type[User], finding: str
 ) -> None:
-    """[ACTOR-96] [ACTOR-118] The versions differ only in the index method."""
+    """[ACTOR-96] [ACTOR-118] A member whose index method now returns other entries, or raises, does not become
+    ready.
+
+    The status names the actor but not the indexed value. A version that renames the method is accepted.
+    """
     deploy = await start(cluster, Indexed, "a", "B", EMAIL)
     await asyncio.sleep(3)
     follower, *_ = await followers_first(cluster)

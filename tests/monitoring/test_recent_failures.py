@@ -94,7 +94,7 @@ async def notify(job: Notify, ctx: JobContext) -> None:
 
 @asynccontextmanager
 async def bank() -> AsyncIterator[list[DistributedActorSystem]]:
-    """Start three members, and yield them with the leader first."""
+    """Start three members that replicate `Account`, and yield them with the leader first."""
     async with cluster() as systems:
         for system in systems:
             system.replicate("account", Account)
@@ -133,7 +133,9 @@ async def ask(
 
 @pytest.mark.extended
 async def test_a_member_lists_every_kind_of_failure_wherever_it_happened() -> None:
-    """MONITOR-2."""
+    """MONITOR-2: One member lists the failed messages, queries, actor starts and jobs of all members, with
+    tracebacks.
+    """
     async with bank() as (leader, follower, viewer):
         enable_browsing(leader, follower, viewer)
         follower.distribute("room", Room)
@@ -172,7 +174,11 @@ async def test_a_member_lists_every_kind_of_failure_wherever_it_happened() -> No
 
 @pytest.mark.extended
 async def test_only_members_learn_of_failures_and_never_from_a_status() -> None:
-    """MONITOR-2. The tests of roles and limited certificates cover the other kinds of callers."""
+    """MONITOR-2: A member with browsing on gives its failures only to current members, and never in status or
+    traffic.
+
+    The tests of roles and limited certificates cover the other kinds of callers.
+    """
     async with bank() as (leader, follower, _), client(leader, node_id="outsider") as outsider:
         await meshed(leader, outsider)
         await withdraw(leader, "before browsing")
@@ -196,7 +202,9 @@ async def test_only_members_learn_of_failures_and_never_from_a_status() -> None:
 
 @pytest.mark.extended
 async def test_an_erasure_discards_the_failures_of_every_member() -> None:
-    """MONITOR-2, ERASE-1."""
+    """MONITOR-2, ERASE-1: `casty erase` clears every member's list of failures, and later failures are recorded
+    again.
+    """
     async with bank() as (leader, follower, viewer):
         enable_browsing(leader, follower, viewer)
         await withdraw(leader, SECRET)
@@ -311,7 +319,9 @@ def test_a_malformed_failure_is_rejected(change: dict[str, object]) -> None:
 @pytest.mark.real_time
 @pytest.mark.extended
 async def test_details_need_browsing_on_both_members() -> None:
-    """MONITOR-2."""
+    """MONITOR-2: A failure is shown only if browsing is on both where it happened and on the HTTP port that is
+    asked.
+    """
     async with bank() as (leader, follower, _):
         closed_port = await follower.serve_http(0)
         await leader.serve_http(0)

@@ -42,7 +42,10 @@ async def traffic_at(system: DistributedActorSystem) -> dict[str, Any]:
 
 @pytest.mark.extended
 async def test_a_follower_counts_the_traffic_of_members_and_hosts_that_have_no_http_port() -> None:
-    """MONITOR-1."""
+    """MONITOR-1: A follower's traffic report has the counters of the leader and of a non-member host.
+
+    It lists a stopped member as missing, and contains no actor keys.
+    """
     async with cluster() as systems, client(systems[0], node_id="host") as host:
         for system in systems:
             setup(system)
@@ -88,7 +91,7 @@ async def test_a_follower_counts_the_traffic_of_members_and_hosts_that_have_no_h
     ],
 )
 async def test_a_malformed_reply_counts_as_no_answer(reply: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    """MONITOR-1."""
+    """MONITOR-1: A member that sends invalid traffic counters is listed as missing in the report."""
     monkeypatch.setattr(monitor, "read_traffic", lambda host, stored: reply)
     async with cluster(2) as (n1, _):
         assert (await traffic_at(n1))["missing"] == ["n2"]

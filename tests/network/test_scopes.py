@@ -1,4 +1,6 @@
-"""Limited certificates: what their scope allows, on real sockets (HELLO-18)."""
+"""Certificates that are limited to certain actor types and jobs: what they allow, on real sockets
+(HELLO-18).
+"""
 
 from __future__ import annotations
 
@@ -168,7 +170,10 @@ class Crafter:
         return status, data
 
     async def is_request_denied(self, kind: str, address: str, value: object) -> bool:
-        """Return whether the scope refuses a request, and check that exactly such a refusal is counted."""
+        """Send a request, and return whether the certificate's scope denied it.
+
+        Check the refusal counter too.
+        """
         before = refusals(self._system)
         _, data = await self.request(kind, address, value)
         is_denied = b"$NotPermittedError: " in data and LIMITED_TO.encode() in data
@@ -176,7 +181,7 @@ class Crafter:
         return is_denied
 
     async def is_ask_denied(self, actor: str, message: object) -> bool:
-        """Return whether the scope refuses an ask, and check that exactly such a refusal is counted."""
+        """Send an ask, and return whether the certificate's scope denied it. Check the refusal counter too."""
         before = refusals(self._system)
         answer = await self.peer.ask(actor, message)
         is_denied = LIMITED_TO in str(answer) and "not_permitted" in str(answer).lower()
@@ -302,7 +307,11 @@ async def test_every_frame_type_and_built_in_operation_has_a_decision(ca: Author
 
 
 async def test_a_limited_client_uses_what_is_listed_and_nothing_else(ca: Authority) -> None:
-    """[ACTOR-134] The listed actor's nested ask reaches a type that the client cannot."""
+    """[ACTOR-134] A client can use the actor types and jobs that its certificate lists, and gets
+    NotPermittedError for others.
+
+    A listed actor can still ask a type that the client cannot.
+    """
 
     async def handle(job: ListedJob | UnlistedJob, ctx: JobContext) -> str:
         return type(job).__name__
@@ -347,7 +356,11 @@ async def test_a_limited_client_uses_what_is_listed_and_nothing_else(ca: Authori
 
 
 async def test_a_refusal_reveals_nothing_about_the_actor(ca: Authority) -> None:
-    """HELLO-18: Neither an observer's version nor load shedding tells a client what an unlisted actor did."""
+    """HELLO-18: The refusals for an actor outside the certificate's scope are the same before and after it
+    changes.
+
+    Neither an observer's version nor load shedding may reveal what the actor did.
+    """
     async with leader(ca) as n1, crafting(n1, limited(ca)) as crafter:
 
         async def probe(known: bytes | None) -> list[tuple[str, bytes]]:
@@ -364,7 +377,9 @@ async def test_a_refusal_reveals_nothing_about_the_actor(ca: Authority) -> None:
 
 @pytest.mark.extended
 async def test_a_follower_enforces_the_scope_before_it_runs_or_forwards_a_read(ca: Authority) -> None:
-    """HELLO-18, [ACTOR-134]"""
+    """HELLO-18, [ACTOR-134] A follower refuses queries, observers and change feeds for types that the
+    certificate does not list.
+    """
     async with member(ca, "n1", size=2) as n1, member(ca, "n2", n1, size=2) as n2:
         await n1.ref("payment/1", Ledger).ask("secret", timeout=BOUND)
         follower = n2 if n1.leader_id == "n1" else n1
@@ -391,7 +406,11 @@ async def test_a_limited_certificate_cannot_run_a_node(ca: Authority) -> None:
 
 
 async def test_a_dialed_peer_does_not_become_a_node_by_calling_itself_light(ca: Authority) -> None:
-    """HELLO-18: The flag `light` counts only on an incoming connection."""
+    """HELLO-18: A node rejects a server with a limited certificate, even if its hello claims that it is a
+    client.
+
+    The flag `light` counts only on an incoming connection.
+    """
     accepted: asyncio.Queue[Peer] = asyncio.Queue()
     server = await asyncio.start_server(
         lambda reader, writer: accepted.put_nowait(Peer(reader, writer)),

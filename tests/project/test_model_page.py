@@ -71,7 +71,10 @@ async def test_an_address_belongs_to_one_user_until_it_changes(cluster: Cluster,
 async def test_the_longest_address_is_accepted_and_stays_out_of_logs_and_errors(
     cluster: Cluster, blog: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An address that was part of an actor's name would be too long, and would be logged with any failure."""
+    """A 254-character email address can be stored and found, and appears in no log or error.
+
+    An address that was part of an actor's name would be too long, and would be logged with any failure.
+    """
     caplog.set_level("DEBUG", "casty")
     client = await start(cluster, blog)
     address = "a" * 61 + "@" + ".".join(["b" * 62] * 3) + ".com"
@@ -177,7 +180,10 @@ async def test_an_import_reports_duplicates_and_can_be_repeated(
 async def test_an_index_covers_actors_written_before_it_and_during_a_rollback(
     cluster: Cluster, blog: SimpleNamespace
 ) -> None:
-    """An index that the application maintained in `receive` would miss both."""
+    """A lookup by email finds users written before the index existed, or while it was rolled back.
+
+    An index that the application maintained in `receive` would miss both.
+    """
     indexed: Any = blog.User
 
     class Unindexed(ReplicatedActor[Any]):

@@ -34,7 +34,11 @@ class Relay(Actor[str]):
 
 @pytest.mark.parametrize("caller", ["a", "b"])
 async def test_only_an_ask_that_was_still_queued_has_no_effect(caller: str) -> None:
-    """[MSG-14] [ACTOR-9] Local and remote callers get the same effects."""
+    """[MSG-14] [ACTOR-9] When an actor stops, a queued ask fails with the effect "no", and a handled but
+    unanswered one with "maybe".
+
+    Local and remote callers get the same effects.
+    """
     async with pair() as (a, b):
         await a.spawn(Leaver, name="leaver")
         ref = {"a": a, "b": b}[caller].ref("leaver", Leaver, node="a")
@@ -48,7 +52,9 @@ async def test_only_an_ask_that_was_still_queued_has_no_effect(caller: str) -> N
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_effect_of_a_nested_ask_does_not_reach_the_outer_caller() -> None:
-    """[MSG-14] The outer message was handled, whatever became of the asks that its handler made."""
+    """[MSG-14] If a handler fails because its own ask had no effect, its caller still gets the
+    effect "maybe".
+    """
     async with pair() as (a, b):
         await a.spawn(Relay, name="relay")
         with pytest.raises(ActorFailedError, match="ActorStoppedError") as failed:

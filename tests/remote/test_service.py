@@ -19,7 +19,9 @@ from tests.support import logged, until_it_waits
 async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """WATCH-1: Peers cannot exhaust a node's memory with watches, even if they come and go."""
+    """WATCH-1: A node refuses remote watches beyond its limit, and frees those of peers that have
+    disconnected.
+    """
     monkeypatch.setattr("casty.remote.service.OPEN_MAX", 100)
     async with client(node_id="a") as a:
         cell = node_of(a).registry.find(ACTOR)

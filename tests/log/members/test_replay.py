@@ -30,7 +30,7 @@ class Counter(ReplicatedActor[int]):
 
 
 class SlowStores:
-    """A cluster in which the stores of the members in `stalled` make no progress."""
+    """A test cluster in which the members named in `stalled` stop applying entries or restoring snapshots."""
 
     def __init__(self, cluster: Cluster, stall: Stall) -> None:
         self.stalled: set[str] = set()
@@ -56,7 +56,9 @@ class SlowStores:
         return await self.system.ref("counter", Counter).ask(1, timeout=timeout)
 
     async def restart_stalled(self, *nodes: str) -> None:
-        """Kill the members and start them again, without waiting for them to become ready."""
+        """Kill the members and restart them with stalled stores, so that they stay in the middle of their
+        replay.
+        """
         computers = self._cluster.computers
         self.stalled.update(nodes)
         for node in nodes:
@@ -75,7 +77,9 @@ class SlowStores:
 async def test_stopping_leader_passes_over_a_replaying_member(
     cluster: Cluster, stall: Stall, replaying: str, steady: str
 ) -> None:
-    """REQUEST-11, TRANSFER-3: The up-to-date voter takes over directly, in a single election."""
+    """REQUEST-11, TRANSFER-3: A stopping leader transfers leadership to the voter that is not replaying its
+    log, in one election.
+    """
     stores = SlowStores(cluster, stall)
     await stores.start()
     await stores.restart_stalled(replaying)
@@ -90,7 +94,10 @@ async def test_stopping_leader_passes_over_a_replaying_member(
 async def test_replaying_member_that_wins_an_election_transfers_leadership(
     cluster: Cluster, stall: Stall
 ) -> None:
-    """REQUEST-11: After a crash, n2 campaigns first, because voters take turns in the order of their ids."""
+    """REQUEST-11: A member elected while replaying its log passes leadership to an up-to-date voter.
+
+    After the leader's crash, n2 campaigns first, because voters take turns in the order of their ids.
+    """
     stores = SlowStores(cluster, stall)
     await stores.start()
     await stores.restart_stalled("n2")
@@ -126,7 +133,10 @@ async def test_first_member_to_finish_leads_if_all_are_replaying(cluster: Cluste
 
 @each_stall
 async def test_member_is_chosen_again_as_soon_as_its_replay_ends(cluster: Cluster, stall: Stall) -> None:
-    """REQUEST-11: The member reports the change without waiting for its next periodic report."""
+    """REQUEST-11: A leadership transfer picks a member that finished replaying its log a moment ago.
+
+    The member reports the change without waiting for its next periodic report.
+    """
     stores = SlowStores(cluster, stall)
     await stores.start()
     await stores.restart_stalled("n2")
@@ -159,7 +169,10 @@ async def test_running_member_replays_when_it_receives_a_snapshot(cluster: Clust
 
 
 async def test_leader_whose_store_falls_behind_keeps_leading(cluster: Cluster) -> None:
-    """REQUEST-11: A busy member is not replaying, even though the other voters have applied more."""
+    """REQUEST-11: A leader that is slow to apply new entries stays leader, and the waiting call completes.
+
+    A busy member is not replaying, even though the other voters have applied more.
+    """
     stores = SlowStores(cluster, stall_entries)
     await stores.start()
     term = stores.term

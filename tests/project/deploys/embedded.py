@@ -22,10 +22,13 @@ from tests.project.deploys.versions import Version
 
 
 async def try_row_embedded(row: Row, folder: Path, note: Callable[[str], object]) -> Result:
-    """Deploy a row's change, roll it back, and return the result of each. The row must not do harm.
+    """Deploy one schema change from the manual's table to an embedded node, and roll it back.
 
-    `note` receives each refusal. Raise CheckError if a refused start changes the store, if the shop's books
-    are wrong after any start, or if the row's remedy does not work.
+    Return whether the deploy and the rollback each worked or were refused. `row` must not be a change that the
+    table lists as harmful. `note` receives the text of each refusal.
+
+    Raise CheckError if a refused start changes the store, if the shop's books are wrong after any start, or if
+    the row's remedy does not work.
     """
     shop = _EmbeddedShop(row.past or row.old, folder, note)
     await shop.open()

@@ -23,7 +23,10 @@ class Providers:
         self._books = books
 
     async def post(self, path: str, job: Any, ctx: JobContext) -> str:
-        """Replace the function `post` of the shop's worker, without using the network."""
+        """Handle a job in place of the shop worker's HTTP `post`, and return the response's text.
+
+        Raise ApplicationError if the provider refuses, and ConnectionError if it is unavailable.
+        """
         response = await self.answer(path[1:], ctx.id, asdict(job))
         if response.status != 200:
             raise (ApplicationError if response.status == 402 else ConnectionError)(response.text)

@@ -1,4 +1,7 @@
-"""The time limit does not interrupt Casty's own code, so no argument may keep that code busy."""
+"""Huge arguments to the API of replicated actors cost bounded time and memory.
+
+This matters because a transaction's time limit does not interrupt Casty's own code.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +146,10 @@ class TooMuchWork(BaseException):
 
 @contextlib.contextmanager
 def bounded_work(subject: str) -> Iterator[None]:
-    """Fail if the block runs too many of the lines that cannot be interrupted, or uses too much memory."""
+    """Fail if the block runs over `LINES_MAX` lines of Casty's code, or allocates over `BYTES_MAX` at its peak.
+
+    Serialization does not count toward the lines, because the time limit can interrupt it.
+    """
     lines = 0
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -170,7 +176,11 @@ def bounded_work(subject: str) -> Iterator[None]:
 
 @pytest.mark.extended
 async def test_oversized_arguments_cost_bounded_work(cluster: Cluster) -> None:
-    """[ACTOR-85] A call may succeed or raise, but must not work through its argument."""
+    """[ACTOR-85] Every API call in a transaction stays within a limit on lines and memory, however large its
+    argument.
+
+    The call may succeed or raise.
+    """
     system = await cluster.start(1, lambda node: node.replicate("subject", Subject))
     await system.ref("subject/1").ask(None)
 
@@ -216,7 +226,11 @@ async def test_a_string_that_is_too_long_for_an_index_still_selects_entries(clus
 async def test_an_oversized_table_key_is_refused_unless_it_is_stored(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, largest: object, oversized: object
 ) -> None:
-    """[ACTOR-59] Casty 0.5 stored keys of any size."""
+    """[ACTOR-59] A new `Table` key over the size limit is refused, but an existing one can be read, updated and
+    deleted.
+
+    Casty 0.5 stored keys of any size.
+    """
     system = await cluster.start(1, lambda node: node.replicate("subject", Subject))
 
     async def store(actor: Subject, ctx: Any) -> None:

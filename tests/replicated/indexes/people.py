@@ -111,7 +111,7 @@ class App:
         system.replicate("directory", Directory)
 
     async def deploy(self, cluster: Cluster, person: type[Person] | None) -> None:
-        """Restart every member with another version."""
+        """Restart every member with the class `person`, or without that actor type if it is None."""
         self.person = person
         for name in list(cluster.systems):
             await cluster.restart(name)
@@ -127,7 +127,7 @@ async def emails(system: Any) -> Any:
 
 
 async def run(system: Any, script: Callable[[Any], Any]) -> Any:
-    """Run an async function of the context in a transaction, and return its result."""
+    """Run `script(ctx)` in a transaction of the `Directory` actor, and return its result."""
     scripts[script.__qualname__] = script
     return await system.ref("directory", Directory).ask(Run(script.__qualname__))
 

@@ -42,7 +42,10 @@ from tests.replicated.inside import until
 
 @pytest.mark.extended
 async def test_a_rollback_drops_the_index_and_the_next_deploy_builds_it_again(cluster: Cluster) -> None:
-    """[ACTOR-118], [ACTOR-122], REPLICA-19"""
+    """[ACTOR-118], [ACTOR-122], REPLICA-19: A version without the index deletes its entries from every member.
+
+    The next deploy rebuilds the index, with the changes made in between.
+    """
     app = App(Person)
     system = await cluster.start(3, app)
     await system.ref("person", Person).ask(Update("keyless"))
@@ -104,7 +107,11 @@ async def test_a_duplicate_stops_the_build_until_it_is_removed(cluster: Cluster)
 async def test_nothing_is_stored_before_format_5_is_active(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-106] [ACTOR-120] A leader that declares an index activates the format without a write."""
+    """[ACTOR-106] [ACTOR-120] Under a leader that cannot activate store format 5, an index stores nothing and
+    is unreadable.
+
+    The next leader activates the format and builds the index, without waiting for a write.
+    """
     with monkeypatch.context() as patch:
         patch.setattr(Pipeline, "format_refusal", lambda self: "the leader stands in for Casty 0.5")
         system = await cluster.start(3, App(SharingPerson))
@@ -122,7 +129,9 @@ async def test_nothing_is_stored_before_format_5_is_active(
 async def test_embedded_waits_for_the_build_or_explains_why_it_is_stuck(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """[ACTOR-122]"""
+    """[ACTOR-122] `embedded` starts only once its indexes are built, or raises an error naming the actor that
+    blocks one.
+    """
     async with casty.embedded(tmp_path, App(Person)) as system:
         await update(system, 1, "a")
         await update(system, 2, "a")
@@ -205,7 +214,11 @@ def _one_step(step: Any) -> Any:
 
 @pytest.mark.extended
 async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster) -> None:
-    """[ACTOR-89], [ACTOR-118] Only a forced repair may store a value that an index cannot hold."""
+    """[ACTOR-89], [ACTOR-118] `casty actors set` and `delete` update the indexes, and `set` refuses a
+    duplicate.
+
+    A value that an index cannot hold needs `--force`, and makes the index unreadable until it is fixed.
+    """
     system = await cluster.start(3, App(UniquePerson))
     for key in "123":
         await update(system, key, f"e{key}", "tag")
@@ -232,7 +245,11 @@ async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster)
 
 @pytest.mark.extended
 async def test_writes_during_a_build_are_checked_against_the_existing_entries(cluster: Cluster) -> None:
-    """[ACTOR-119] The build is stuck at person/3, so it covers only the first two actors."""
+    """[ACTOR-119] An incomplete unique index already refuses writes and repairs that duplicate one of its
+    entries.
+
+    The build is stuck at person/3, so it covers only the first two actors.
+    """
     app = App(Person)
     system = await cluster.start(1, app)
     for key, email in enumerate("abbd", 1):
@@ -274,7 +291,7 @@ async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(c
 
 @pytest.mark.extended
 async def test_a_migration_updates_the_entries(cluster: Cluster) -> None:
-    """[ACTOR-118]"""
+    """[ACTOR-118] After `casty actors migrate` changes an indexed attribute, the index has the new value."""
     app = App(UniquePerson)
     system = await cluster.start(1, app, accept_unreadable=True)
     await update(system, 1, "a")
@@ -295,7 +312,9 @@ async def test_a_migration_updates_the_entries(cluster: Cluster) -> None:
 async def test_a_build_that_runs_out_of_space_is_stuck_until_space_is_freed(
     cluster: Cluster, options: dict[str, Any], reason: str
 ) -> None:
-    """[ACTOR-122]"""
+    """[ACTOR-122] A build that exceeds the store, a log entry or the disk says so, and completes once actors
+    are deleted.
+    """
     app = App(Person)
     system = await cluster.start(1, app, **options)
     count = 4 if options else 40
@@ -318,7 +337,7 @@ async def test_a_build_that_runs_out_of_space_is_stuck_until_space_is_freed(
 async def test_embedded_logs_the_progress_of_a_long_build(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-122]"""
+    """[ACTOR-122] While `embedded` waits for a slow index build, it logs the index's name at level INFO."""
     async with casty.embedded(tmp_path, App(Person)) as system:
         for key in range(10):
             await update(system, key, str(key))
@@ -351,7 +370,10 @@ def setup(system: casty.DistributedActorSystem) -> None:
 async def test_a_method_that_hangs_or_crashes_the_process_is_tried_only_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str
 ) -> None:
-    """[ACTOR-122]"""
+    """[ACTOR-122] After an index method hangs or kills the process twice, the build is reported as stuck.
+
+    The member stays up, and its log names the actor and the cause.
+    """
     async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
         await member.ready()
         async with casty.connect([member.listen]) as client:

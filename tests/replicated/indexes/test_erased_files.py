@@ -105,7 +105,9 @@ class Members:
             yield systems[0]
 
     async def add_users(self, system: DistributedActorSystem, *names: str) -> None:
-        """Create the users 0, 1 and so on. In a paged store, push them out of memory."""
+        """Create the users 0, 1 and so on. If the store is paged to disk, write enough to evict them from
+        memory.
+        """
         for number, name in enumerate(names):
             await set_name(system, number, name)
         if self.is_paged:
@@ -142,13 +144,16 @@ class Members:
 
 @pytest.fixture
 def members(request: pytest.FixtureRequest, tmp_path: Path) -> Members:
-    """Return stopped members. The fixture's parameter says whether their stores are paged."""
+    """Return three members that are not running yet. The parameter says whether their stores page to disk."""
     return Members(tmp_path, is_paged=request.param)
 
 
 @pytest.mark.parametrize("members", [False, True], ids=["in memory", "paged"], indirect=True)
 async def test_no_file_has_a_deleted_or_overwritten_value(members: Members) -> None:
-    """[ACTOR-92] The values are in the log and in a snapshot, and the members have restarted since."""
+    """[ACTOR-92] After `casty erase`, no file has the old index entries of a deleted or renamed user.
+
+    Before it, the values are in the log and in a snapshot, and the members have restarted since.
+    """
     async with members.running(IndexedUser) as system:
         await members.add_users(system, *NAMES)
         await members.take_snapshots()
@@ -168,7 +173,7 @@ async def test_no_file_has_a_deleted_or_overwritten_value(members: Members) -> N
 
 @pytest.mark.parametrize("members", [False, True], ids=["in memory", "paged"], indirect=True)
 async def test_no_file_has_a_value_of_a_dropped_index(members: Members) -> None:
-    """[ACTOR-92] The code that deletes the actor does not know that it was ever indexed."""
+    """[ACTOR-92] After a version without the indexes runs `casty erase`, no file has any of their values."""
     async with members.running(IndexedUser) as system:
         await members.add_users(system, *NAMES)
         await members.take_snapshots()

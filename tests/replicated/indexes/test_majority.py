@@ -32,7 +32,11 @@ def schema_with(indexes: Mapping[str, bool] | None) -> Schema:
 
 
 def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> None:
-    """PEER-16: A class without indexes differs from one whose indexes are unknown."""
+    """PEER-16: A member's encoded schema lists a class's indexes in an optional last field, and decodes
+    unchanged.
+
+    A class without indexes differs from one whose indexes are unknown.
+    """
     cases: list[tuple[dict[str, bool] | None, list[object]]] = [
         (None, []),
         ({}, [{}]),
@@ -48,7 +52,11 @@ def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> No
 
 
 def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None:
-    """[ACTOR-118], REPLICA-19: Try all clusters of up to four voters whose leader lacks the index."""
+    """[ACTOR-118], REPLICA-19: `may_drop` allows dropping an index only if a majority of voters lacks it.
+
+    A voter that is not ready counts only if no voter may still maintain the index. The test tries all clusters
+    of up to four voters whose leader lacks the index.
+    """
     lacking = Voter(schema_with({}), is_ready=True)
     shared = Voter(schema_with({"by_email": False}), is_ready=True)
     unready = lacking._replace(is_ready=False)
@@ -175,7 +183,11 @@ async def test_a_stale_leader_neither_drops_nor_creates_an_index(
 async def test_first_write_after_all_members_change_their_indexes_at_once_succeeds(
     cluster: Cluster, old: type[Person], new: type[Person]
 ) -> None:
-    """[ACTOR-118] The leader changes no index until it has passed its check, which waits a while for n3."""
+    """[ACTOR-118] A write succeeds right after two of three members restart together with an index added or
+    removed.
+
+    The leader changes no index until it has passed its compatibility check, which waits a while for n3.
+    """
     kind = old
     await cluster.start(3, lambda member: member.replicate("person", kind))
     async with cluster.connect() as client:
@@ -205,7 +217,11 @@ class EmailPerson(Person):
 
 @pytest.mark.extended
 async def test_a_leader_without_a_successor_refuses_writes_and_repairs(cluster: Cluster) -> None:
-    """[ACTOR-118] A majority declares each index, but the only member that has both is down."""
+    """[ACTOR-118] A leader that lacks an index refuses writes and repairs until a member with all indexes
+    returns.
+
+    A majority declares each index, but the only member that has both is down.
+    """
     kinds: dict[str, type[Person]] = dict.fromkeys(NAMES, UniquePerson)
     system = await cluster.start(3, lambda member: member.replicate("person", kinds[str(member.node_id)]))
     await update(system, "ann", "ann")
@@ -226,7 +242,10 @@ async def test_a_leader_without_a_successor_refuses_writes_and_repairs(cluster: 
 
 @pytest.mark.extended
 async def test_a_new_unique_index_holds_from_a_cold_start_with_a_member_down(cluster: Cluster) -> None:
-    """[ACTOR-119] No write slips in between the election and the creation of the index."""
+    """[ACTOR-119] A duplicate is refused even while two of three members are starting with a new unique index.
+
+    No write slips in between the election and the creation of the index.
+    """
     kind = Person
     system = await cluster.start(3, lambda member: member.replicate("person", kind))
     await update(system, "a", "a")

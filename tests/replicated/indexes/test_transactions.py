@@ -1,4 +1,4 @@
-"""Writing and reading complete indexes."""
+"""Writing to and reading from secondary indexes whose builds have finished."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ from tests.replicated.inside import engine_of, stored
 @pytest.mark.extended
 @pytest.mark.parametrize("is_paged", [False, True])
 async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster, is_paged: bool) -> None:
-    """[ACTOR-117] Counts, offsets and cursors are right, also over the transaction's own changes."""
+    """[ACTOR-117] `where`, `range`, `len` and `page` agree with a sorted list, even for a transaction's own
+    changes.
+    """
     options: dict[str, Any] = {"max_store_size": 4000} if is_paged else {}
     system = await cluster.start(1, App(UniquePerson), **options)
     draw = random.Random(1)
@@ -79,7 +81,11 @@ async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster, is_pag
 
 @pytest.mark.extended
 async def test_a_duplicate_reaches_a_client_and_changes_nothing(cluster: Cluster) -> None:
-    """[ACTOR-119] The constraint holds from a new cluster's first write, and a deletion frees a value."""
+    """[ACTOR-119] A write that violates a unique index changes nothing, and raises a DuplicateError without the
+    value.
+
+    The constraint holds from a new cluster's first write, and a deletion frees a value.
+    """
     await cluster.start(3, App(UniquePerson))
     async with cluster.connect() as client:
         await update(client, 1, "secret")
@@ -96,7 +102,9 @@ async def test_a_duplicate_reaches_a_client_and_changes_nothing(cluster: Cluster
 
 
 async def test_a_failed_step_rolls_back_its_entries(cluster: Cluster) -> None:
-    """[ACTOR-117], [ACTOR-119] Later steps see the entries of the steps that succeeded, and only those."""
+    """[ACTOR-117], [ACTOR-119] A failed nested ask undoes its index changes, and the rest of the transaction
+    keeps its own.
+    """
     system = await cluster.start(1, App(UniquePerson))
 
     async def fail_after_writing(ctx: Any) -> None:
@@ -119,7 +127,9 @@ async def test_a_failed_step_rolls_back_its_entries(cluster: Cluster) -> None:
 
 @pytest.mark.extended
 async def test_an_observer_sees_changes_to_an_index(cluster: Cluster) -> None:
-    """[ACTOR-117]"""
+    """[ACTOR-117] An observed query that reads an index yields a new result soon after an entry is added or
+    removed.
+    """
     system = await cluster.start(3, App(UniquePerson))
     async with contextlib.aclosing(system.ref("directory", Directory).observe(Emails())) as observed:
         assert await anext(observed) == []
@@ -166,7 +176,10 @@ class Moody(Person):
 async def test_an_invalid_result_fails_the_message_without_showing_values(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-121]"""
+    """[ACTOR-121] If an index method raises, returns invalid entries or misuses the context, the message fails.
+
+    The error explains why, and neither it nor the log contains an indexed value.
+    """
     system = await cluster.start(1, App(Moody))
     await update(system, 1, "utc")
     for email, text in {
@@ -283,7 +296,10 @@ async def test_a_range_selects_only_values_of_the_type_of_its_bounds(cluster: Cl
 
 
 async def test_enum_members_are_indexed_as_their_values(cluster: Cluster) -> None:
-    """[ACTOR-117] The stored row names no enum, so a version without the class can read it."""
+    """[ACTOR-117] `IntEnum` and `StrEnum` members are stored as plain values, and read back as members.
+
+    Either form works as a bound or cursor, and a version without the class can read the stored row.
+    """
     system = await cluster.start(1, App(Typed))
     await update(system, 1, "none")
     await update(system, 2, "text")
@@ -377,7 +393,9 @@ class Ranked(UniquePerson):
 
 
 async def test_a_row_is_a_valid_cursor_however_the_entries_are_annotated(cluster: Cluster) -> None:
-    """[ACTOR-121] Rows are plain tuples, even if the index method returns named tuples."""
+    """[ACTOR-121] A row from `page` works as `after` for entries that are named tuples, unions or of variable
+    length.
+    """
     system = await cluster.start(1, App(Ranked))
     await update(system, 1, "a")
     await update(system, 2, "b")
@@ -394,7 +412,9 @@ async def test_a_row_is_a_valid_cursor_however_the_entries_are_annotated(cluster
 
 
 async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
-    """[ACTOR-121]"""
+    """[ACTOR-121] Invalid arguments to `ctx.index`, `where` and `page`, or use after `receive`, raise errors
+    that say why.
+    """
     system = await cluster.start(1, App(UniquePerson))
     kept: list[Any] = []
 
@@ -422,7 +442,10 @@ async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
 
 
 async def test_an_invalid_method_is_rejected_where_it_is_declared(cluster: Cluster) -> None:
-    """[ACTOR-121]"""
+    """[ACTOR-121] An index method that is async, takes arguments or is a property raises TypeError.
+
+    So does replicating a class whose index has two names, or the name of an attribute.
+    """
 
     async def asynchronous(self: object) -> None:
         pass
@@ -444,7 +467,9 @@ async def test_an_invalid_method_is_rejected_where_it_is_declared(cluster: Clust
 
 
 async def test_the_stored_keys_have_the_specified_layout(cluster: Cluster) -> None:
-    """REPLICA-18"""
+    """REPLICA-18: An index's state, entry and per-actor entry list are stored under the specified keys and
+    encodings.
+    """
     system = await cluster.start(1, App(SharingPerson))
     await update(system, "k", "a")
     member = cluster.systems["n1"]
@@ -458,7 +483,7 @@ async def test_the_stored_keys_have_the_specified_layout(cluster: Cluster) -> No
 
 
 async def test_a_change_feed_cannot_read_an_index(cluster: Cluster) -> None:
-    """[ACTOR-117]"""
+    """[ACTOR-117] A change feed whose query reads an index yields `QueryFailed`, which says that it cannot."""
 
     def setup(system: casty.DistributedActorSystem) -> None:
         Directory.kind = UniquePerson
@@ -477,7 +502,10 @@ async def test_a_change_feed_cannot_read_an_index(cluster: Cluster) -> None:
 
 
 async def test_an_unknown_error_class_is_not_mistaken_for_castys_duplicate_error(cluster: Cluster) -> None:
-    """[ACTOR-77] An application may have a `DuplicateError` of its own, which its callers may lack."""
+    """[ACTOR-77] An application's error class named `DuplicateError` is not resolved to `casty.DuplicateError`.
+
+    An application may have a `DuplicateError` of its own, which its callers may lack.
+    """
     system = await cluster.start(1, App(None))
     encoded: list[object] = ["shop.errors:DuplicateError", "taken", ["taken"], {}]
     engine_of(system).registry.relocations.follow_error(encoded)

@@ -35,7 +35,10 @@ def declare(system: DistributedActorSystem) -> None:
 async def test_only_a_sole_voter_skips_the_read_barrier(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int, needs_barrier: bool
 ) -> None:
-    """[READ-2] With or without a barrier, a query sees every write that was acknowledged before it."""
+    """[READ-2] Queries wait for a read barrier in a cluster of two, but not in a cluster of one.
+
+    Either way, a query sees every write that was acknowledged before it.
+    """
     system = await cluster.start(size, declare)
     counter = system.ref("counter/1", Counter)
     await counter.ask(0)
@@ -47,7 +50,7 @@ async def test_only_a_sole_voter_skips_the_read_barrier(
 
 
 async def test_a_restarted_sole_voter_replays_its_log_before_it_answers(cluster: Cluster) -> None:
-    """[READ-1] A query that arrives during a restart sees the writes from before the crash."""
+    """[READ-1] The first query after a single member's crash and restart sees all earlier writes."""
     system = await cluster.start(1, declare)
     counter = system.ref("counter/1", Counter)
     for _ in range(5):

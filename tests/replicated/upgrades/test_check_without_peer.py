@@ -1,4 +1,7 @@
-"""The compatibility check of a node without a peer, and what a refused member leaves alone."""
+"""The startup check that a new version can read the stored records, on a node with no peer to compare with.
+
+These tests also show that a member that fails the check changes nothing and takes no work.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,10 @@ async def run_embedded(
     after_start: Callable[[DistributedActorSystem], None] = lambda system: None,
     **options: Any,
 ) -> None:
-    """Start an embedded node, write to each address, and stop once the background scan has finished."""
+    """Run an embedded node with `version` as the type "user", and write to each address.
+
+    Stop once the compatibility check has scanned all stored records.
+    """
 
     def setup(system: DistributedActorSystem) -> None:
         system.replicate("user", version)
@@ -136,7 +142,9 @@ async def test_type_declared_after_the_start_does_not_count_as_missing(tmp_path:
 async def test_edited_index_method_is_checked_beyond_the_sample(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96], [ACTOR-118]"""
+    """[ACTOR-96], [ACTOR-118] An edited index method is refused even if the one actor it affects is outside the
+    records sampled at startup.
+    """
     monkeypatch.setattr(policy, "SAMPLE_RECORDS", 2)
     await run_embedded(tmp_path, Indexed, "user/a", "user/bB", "user/c")
     with pytest.raises(UnusableStorageError, match="user/bB"):
@@ -148,7 +156,10 @@ async def test_edited_index_method_is_checked_beyond_the_sample(
 async def test_sample_covers_both_ends_of_a_table(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, bad_row: int, is_found: bool
 ) -> None:
-    """[ACTOR-96] The background scan reports what the sample misses."""
+    """[ACTOR-96] An unreadable row near either end of a large `Table` keeps the member from becoming ready.
+
+    The startup check skips the middle, but the background scan reports an unreadable row there too.
+    """
     monkeypatch.setattr(policy, "SAMPLE_RECORDS", 6 * STEP_ROWS)
     voucher = make_dataclass("Voucher", ["cents"])
 
@@ -175,7 +186,11 @@ async def test_sample_covers_both_ends_of_a_table(
 
 @pytest.mark.parametrize("size", [1, 3])
 async def test_refused_restart_of_the_whole_cluster_changes_nothing(cluster: Cluster, size: int) -> None:
-    """[ACTOR-96], CHECK-2: No timer fires and no type is retired, not even during the rollback."""
+    """[ACTOR-96], CHECK-2: If all members restart with a version that fails the check, calls are refused and no
+    actor changes.
+
+    No timer fires and no type is retired under that version, not even during the rollback.
+    """
     nodes = NODES[:size]
     is_broken = False
 

@@ -68,7 +68,11 @@ async def test_only_a_write_activates_and_in_a_batch_of_its_own(cluster: Cluster
 
 
 async def test_a_timer_activates_and_an_absent_member_does_not_prevent_it(cluster: Cluster) -> None:
-    """[ACTOR-106], FORMAT-2: The restarted leader has never heard from the absent member."""
+    """[ACTOR-106], FORMAT-2: A timer's write activates store format 5 while a member is down, and that member
+    catches up later.
+
+    The restarted leader has never heard from the absent member.
+    """
     old = {"n1", "n2", "n3"}
 
     def either_release(system: DistributedActorSystem) -> None:
@@ -115,7 +119,10 @@ async def test_a_leader_that_has_not_passed_its_check_activates_nothing(
 
 
 async def test_the_command_of_the_previous_release_gets_an_answer(cluster: Cluster) -> None:
-    """FORMAT-2: `casty activate-format` of Casty 0.5 sends these requests."""
+    """FORMAT-2: The leader grants a request to activate format 5, and refuses formats 4 and 6 with a reason.
+
+    `casty activate-format` of Casty 0.5 sends these requests.
+    """
     system = await cluster.start(1, setup)
     expected = {5: None, 4: "format 5 is already active", 6: "the leader does not support it"}
     for number, refusal in expected.items():
@@ -125,7 +132,9 @@ async def test_the_command_of_the_previous_release_gets_an_answer(cluster: Clust
 
 
 async def test_an_embedded_directory_moves_to_format_5_by_itself(tmp_path: Path) -> None:
-    """[ACTOR-106]"""
+    """[ACTOR-106] An embedded node keeps the data of a format 4 directory, and has format 5 after its first
+    write.
+    """
     async with embedded(tmp_path, previous_release) as system:
         await system.ref("notes/1", Notes).ask("a")
         assert format_of(system) == 4

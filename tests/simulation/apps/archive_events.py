@@ -26,7 +26,7 @@ WRITES_DURING_OUTAGE = 25
 
 @contextlib.contextmanager
 def short_intervals(settings: Archive | None) -> Generator[None]:
-    """Shorten the interval between segments, which users cannot set, so that a short run has many of them."""
+    """Make the archiver upload log segments at the interval in `settings`, so that a short run has many."""
     with contextlib.ExitStack() as patches:
         if settings is not None:
             patches.enter_context(patch.object(archiver, "SEGMENT_SECONDS", settings.segment_seconds))
@@ -51,7 +51,7 @@ def disturb_bucket(world: World) -> None:
 
 
 def require_archived(world: World) -> None:
-    """Repair the bucket, and require that it soon holds all commands that its owner has committed so far."""
+    """Make the bucket healthy, and require that it soon holds all commands that its cluster has committed."""
     model = world.archive
     owner = model.timeline.owner
     model.storage.conditions = bucket.HEALTHY
@@ -64,7 +64,10 @@ def require_archived(world: World) -> None:
 
 
 def write_until(world: World, guarantee: str, condition: Callable[[], object], evidence: str) -> None:
-    """Write to production until `condition` holds. Exceeding `LIVENESS_SECONDS` violates `guarantee`."""
+    """Write to the main cluster until `condition` holds.
+
+    After `LIVENESS_SECONDS`, fail the simulation with the name `guarantee` and the explanation `evidence`.
+    """
     deadline = world.clock.now + LIVENESS_SECONDS
     while not condition():
         if world.clock.now > deadline:
@@ -84,7 +87,7 @@ def losing_nothing(world: World) -> Generator[None]:
     """Require that the archive holds all commands after the block, which shuts down all members gracefully.
 
     The exception is a loss that a member reports. Compaction never waits for the archive, and without a
-    majority the leader cannot begin another chain.
+    majority the leader cannot take a new backup.
     """
     rafts = [node_parts(node.started).raft_host.raft for node in world.running(world.members)]
     first_line = len(world.trace)
@@ -198,7 +201,7 @@ def clean_stop(world: World) -> None:
 
 
 def _require_chain_after(world: World, time: float) -> None:
-    """Require that the archive's owner soon completes a chain dated after `time` (Unix seconds)."""
+    """Require that the archiving cluster soon uploads a full backup dated after `time` (Unix seconds)."""
 
     def has_new_chain() -> bool:
         return any(stored.chain.time > 1000 * time for stored in world.archive.owner_chains())
@@ -208,14 +211,17 @@ def _require_chain_after(world: World, time: float) -> None:
 
 
 def pass_day(world: World) -> None:
-    """Move all clocks forward by a little more than a day, and require a new chain of the owner."""
+    """Move all clocks forward by a little more than a day, and require a new full backup in the archive."""
     world.loses_sessions_until = math.inf
     world.skip_time(DAY_SECONDS + world.rng.uniform(60, 600))
     _require_chain_after(world, world.true_time - 60)
 
 
 def passing_days(world: World) -> None:
-    """Let more days pass than the archive keeps. On some of them, the bucket forbids deletion."""
+    """Let more days pass than the archive keeps, and require that the expired backups are deleted.
+
+    On some of the days, the bucket forbids deletion.
+    """
     days = settings_of(world).days
     health.require_service(world)
     _run_with_wrong_clock(world)
@@ -255,7 +261,7 @@ def _run_with_wrong_clock(world: World) -> None:
 def clock_jump(world: World) -> None:
     """Set all members' clocks ahead by more than the retention period, once or twice, and correct them.
 
-    The cluster's time stays ahead. The newest chains must survive, and a restore to a true time must not
+    The cluster's time stays ahead. The newest backups must survive, and a restore to a true time must not
     silently leave out the changes that are dated too late.
     """
     model = world.archive

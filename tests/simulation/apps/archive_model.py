@@ -1,6 +1,7 @@
 """What an operator expects of the archive, checked as each write and deletion reaches the simulated bucket.
 
-The model knows who owns the archive from the operator's actions, and not from the records in the bucket.
+A chain is a full backup and the log segments that follow it. The owner is the one cluster that may write to the
+archive. The model knows the owner from the operator's actions, and not from the records in the bucket.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Origin(NamedTuple):
 
 @dataclass(eq=False)
 class ExpectedTimeline:
-    """The period from one take-over of the archive to the next."""
+    """The period in which one cluster owns the archive, from one `--take-over` to the next."""
 
     owner: CommittedHistory
     origin: Origin | None = None
@@ -75,7 +76,9 @@ class StoredChain:
 
 
 class ArchiveModel:
-    """A model of the archive: its bucket, each writing cluster's log, and what is stored of it."""
+    """The simulated bucket, and the record of commits and uploads against which each change to it
+    is checked.
+    """
 
     def __init__(self, world: World) -> None:
         self.storage = ObjectStorage(world.clock, world.plan.seed, world.counts)
@@ -102,7 +105,7 @@ class ArchiveModel:
         return self.timelines[-1]
 
     def new_history(self, snapshot_data: bytes) -> CommittedHistory:
-        """Return the history of a new cluster that starts from a snapshot."""
+        """Return an object that tracks the committed log of a new cluster, which starts from a snapshot."""
         return CommittedHistory(f"cluster {len(self.timelines) + 1}", snapshot_data)
 
     def list_archive(self) -> Listing:
@@ -110,7 +113,7 @@ class ArchiveModel:
         return OwnerRecords(self.storage.contents).list_archive()
 
     def take_over(self, owner_id: OwnerId) -> None:
-        """Give the archive to production, as `casty backup --take-over` does."""
+        """Make the cluster that the clients use the archive's owner, as `casty backup --take-over` does."""
         OwnerRecords(self.storage.contents).take_over(self.list_archive().current, owner_id)
         self.record_take_over(self.current)
 
@@ -121,19 +124,27 @@ class ArchiveModel:
         self._world.note(f"{owner.name} takes over the archive")
 
     def chains_in(self, timeline: ExpectedTimeline) -> list[StoredChain]:
-        """Return the complete chains of a timeline, oldest first."""
+        """Return the fully uploaded backups, with their log segments, of one period of ownership,
+        oldest first.
+        """
         return [stored for _, stored in sorted(self.chains.items()) if stored.timeline is timeline]
 
     def owner_chains(self) -> list[StoredChain]:
-        """Return the complete chains that the archive's owner has written since its take-over, oldest first."""
+        """Return the backups, with their log segments, that the archive's current owner uploaded,
+        oldest first.
+        """
         return [stored for stored in self.chains_in(self.timeline) if stored.is_prefix_of(self.timeline.owner)]
 
     def archived_index(self) -> int:
-        """Return the last log index that the archive's current owner has archived, or -1 if it has no chain."""
+        """Return the last log index that the archive's current owner has archived, or -1 if it has
+        no backup.
+        """
         return max((stored.last for stored in self.owner_chains()), default=-1)
 
     def must_keep(self, stored: StoredChain) -> bool:
-        """Return whether a chain may be the last backup of its owner, so that it never expires (ACTOR-127)."""
+        """Return whether `stored` may be the last backup of its cluster, so that it never expires
+        (ACTOR-127).
+        """
         timeline = stored.timeline
         if timeline.has_conflict:
             return True
@@ -177,7 +188,10 @@ class ArchiveModel:
             self.record_segment(name, first, history)
 
     def record_segment(self, name: str, first: int, history: CommittedHistory) -> None:
-        """Check that a new segment continues its chain, without a gap or an overlap, in the same history."""
+        """Record an uploaded log segment, and check that it continues the backup `name` without gap or overlap.
+
+        It must come from the archive's owner, whose log must agree with what is already stored.
+        """
         self._require_owner(history, self._timeline_of_chain[name], name)
         if (stored := self.chains.get(name)) is None:
             return  # the backup is still being uploaded, or the write was delayed until the chain had expired
@@ -198,7 +212,7 @@ class ArchiveModel:
             self._world.violate("only the owner archives", evidence)
 
     def record_removal(self, name: str, history: CommittedHistory) -> None:
-        """Check that the cluster with `history` may remove a chain, because later ones make it redundant."""
+        """Record that a cluster deletes the backup `name`, and check that the retention rules allow it."""
         if (removed := self.chains.get(name)) is None:
             return
         world = self._world

@@ -1,6 +1,7 @@
-"""Events in which an archive changes its owner, or a second cluster tries to use it.
+"""Simulation events in which another cluster takes over an archive, or tries to write to it.
 
-Each of them ends with production as the only owner, after the repair that its own error recommends.
+Production is the cluster that the clients use. Each event ends with it as the archive's only owner, after the
+repair that its own error recommends.
 """
 
 from __future__ import annotations
@@ -107,7 +108,10 @@ def _require_no_empty_cluster(world: World) -> None:
 
 
 def copied_directory(world: World) -> None:
-    """Run a copy of the members' files beside production. It must not write, nor disturb production."""
+    """Run a second cluster on a copy of the members' files.
+
+    It must report that the archive is not its own, and the original cluster must keep archiving.
+    """
     require_archived(world)
     # A follower records its directory id when it starts, and otherwise up to an hour after a take-over.
     for host in world.members:
@@ -159,7 +163,7 @@ def cloned_volumes(world: World) -> None:
 def _pass_days_in_conflict(world: World) -> None:
     """Let more days pass than the retention period, while two clusters are in conflict over the archive.
 
-    Either cluster may start new chains, but no chain may be deleted.
+    Either cluster may upload new backups, but none may be deleted.
     """
     world.loses_sessions_until = math.inf
     for _ in range(settings_of(world).days + 1):

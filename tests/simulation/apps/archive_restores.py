@@ -37,7 +37,7 @@ class Restored(NamedTuple):
 
 
 def audit(world: World) -> None:
-    """Restore to times and indexes in, between and around the chains, and from a damaged archive."""
+    """Restore to random times and log indexes, and from a damaged archive. Each must be exact or refuse."""
     rng = world.rng
     stored_chains = list(world.archive.chains.values())
     if not stored_chains:
@@ -61,9 +61,10 @@ def audit(world: World) -> None:
 
 
 def require_latest_state(world: World) -> None:
-    """Require that a restore without options yields all that the owner has archived, or refuses in a conflict.
+    """Require that a restore without options yields the latest archived state.
 
-    Do not call this while a clone runs unnoticed: until the conflict is recorded, its data may be restored.
+    It may refuse if two clusters have written conflicting logs. Do not call this while a cloned cluster runs
+    unnoticed: until the conflict is recorded, its data may be restored.
     """
     model = world.archive
     origin = model.timeline.origin
@@ -167,7 +168,7 @@ def require_lost_race(world: World, target: Target, rival: Callable[[], None]) -
 def _selected_timeline(world: World, target: Target) -> ExpectedTimeline:
     """Return the period of archive ownership that contains the restore target.
 
-    A target that is earlier than every chain belongs to the first period.
+    A target that is earlier than every backup belongs to the first period.
     """
     stored_chains = [stored for _, stored in sorted(world.archive.chains.items())]
     if target.until is not None:
@@ -180,7 +181,10 @@ def _selected_timeline(world: World, target: Target) -> ExpectedTimeline:
 
 
 def _selected_chains(world: World, target: Target) -> list[StoredChain]:
-    """Return the chains that a restore may use. Without `--chain`, a timeline with a conflict has none."""
+    """Return the backups, with their log segments, that a restore to `target` may use.
+
+    Without `--chain`, there are none if a cloned cluster also wrote to the archive in that period.
+    """
     if target.chain:
         return [world.archive.chains[target.chain]]
     timeline = _selected_timeline(world, target)
@@ -188,7 +192,10 @@ def _selected_chains(world: World, target: Target) -> list[StoredChain]:
 
 
 def _check(world: World, target: Target) -> Restored | None:
-    """Restore from the archive as it is. Return None if the restore refuses, which needs a good reason."""
+    """Restore to `target`, check that the state is exact, and return the result.
+
+    Return None if the restore refuses. That fails the simulation if the archive covers the target.
+    """
     try:
         restored = _restore(world.spare, world.archive.storage.contents, target)
     except UnusableStorageError as error:
@@ -215,7 +222,10 @@ def _must_succeed(world: World, target: Target) -> bool:
 
 
 def _covers(stored: StoredChain, time: int) -> bool:
-    """Return whether a chain began by `time`, has a later change, and has no undated command near that time."""
+    """Return whether a backup and its log segments suffice to restore to `time` (Unix milliseconds).
+
+    They must begin by then, include a later change, and have no command without a timestamp near that time.
+    """
     history = stored.history
     is_inside = stored.chain.time <= time and stored.base <= history.index_at(time) < stored.last
     return is_inside and not history.has_undated_commands(time)
@@ -244,7 +254,10 @@ def _require_exact(world: World, target: Target, restored: Restored) -> None:
 
 
 def _check_damaged(world: World, stored: StoredChain) -> None:
-    """Remove, truncate or corrupt one object of a chain, and restore the whole chain from what is left."""
+    """Remove, truncate or corrupt a backup or one of its log segments.
+
+    A restore must then refuse or be exact.
+    """
     rng = world.rng
     objects = dict(world.archive.storage.contents.objects)
     folder = stored.chain.name
@@ -273,7 +286,10 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
 def _restore(
     host: Host, bucket: MemoryBucket, target: Target, node_id: str = "n1", *, take_over: bool = False
 ) -> Restored:
-    """Restore onto an empty disk of an idle machine. No time passes, so no member changes the archive."""
+    """Wipe the disk of an idle machine, restore onto it, and return the data directory and its state.
+
+    No time passes, so no member changes the archive meanwhile.
+    """
     host.disk.replace()
     process = Process(host)
     try:

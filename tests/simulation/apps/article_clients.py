@@ -105,7 +105,10 @@ async def edit(node: Node, message: Edit) -> None:
 
 
 async def audit(node: Node, message: Audit | Review) -> None:
-    """Have the librarian audit the indexes. If one is incomplete, the call must abort and be retryable."""
+    """Ask the `Librarian` actor to compare the indexes with the articles.
+
+    If an index is incomplete, the call must abort and be retryable.
+    """
     world = node.world
     began = world.clock.now
     try:
@@ -119,7 +122,7 @@ async def audit(node: Node, message: Audit | Review) -> None:
 
 
 async def _review_later(node: Node, message: ReviewLater) -> None:
-    """Schedule a review. The final checks require that it has run, and has not become a dead letter."""
+    """Schedule an audit of the indexes. The final checks require that it has run, and is not a dead letter."""
     await node.caller.ref(LIBRARIAN).ask(message, timeout=TIMEOUT)
 
 

@@ -85,7 +85,10 @@ def _start_burst(world: World, seconds: float) -> None:
 
 
 def _deploy_and_disturb(world: World, features: frozenset[str]) -> None:
-    """Deploy a version that must build an index. Write during the build, and perhaps kill its leader."""
+    """Deploy a version that must build an index. Write during the build, and perhaps kill the leader.
+
+    `features` selects the application version.
+    """
     calls = world.counts[BUILD_CALLS] + world.rng.randint(1, len(COLD_KEYS))
     is_disturbed = False
     for host in world.rng.sample(world.members, len(world.members)):
@@ -141,7 +144,9 @@ def index_migration(world: World) -> None:
 
 
 def index_repairs(world: World) -> None:
-    """Repair articles under writes, and then restart a build by forcing a score that its method rejects."""
+    """Change articles with operator commands, and then force a score that makes an index rebuild
+    and get stuck.
+    """
     host = world.nodes[-1]
     for _ in range(6):
         world.try_on(host, partial(article_clients.repair_at_random, rng=world.rng))
@@ -157,10 +162,10 @@ def index_repairs(world: World) -> None:
 
 
 def stale_members(world: World) -> None:
-    """Let a minority that lacks indexes lead, and then roll back a bare majority while the rest is down.
+    """Run a version that lacks an index on a minority that tries to lead, and then on a bare majority.
 
     While a majority declares the unique index, no message or repair may create a duplicate, whatever the
-    faults. Once they stop, articles must be writable with either majority.
+    faults. Once the faults stop, articles must be writable with either majority, even with the rest down.
     """
     health.require_service(world)
     require_service(world)

@@ -343,7 +343,7 @@ class Librarian(ReplicatedActor[LibrarianMessage]):
             self._audit_pages(name, entries, rows, rng)
 
     def _audit_pages(self, name: str, entries: Any, rows: list[Row], rng: Random) -> None:
-        """Check the count of a selection, and read it through an offset and through cursors."""
+        """Check that `len` and `page`, with offsets and with cursors, agree with the expected `rows`."""
         self._expect("an index counts its entries", name, len(entries), len(rows))
         reverse = rng.random() < 0.5
         rows = rows[::-1] if reverse else rows

@@ -163,11 +163,14 @@ class RemoteBucket:
         self._storage.request(self._process, lambda: self.delete(names[middle:]), is_write=True)
 
     def collect(self, chunks: Iterable[bytes]) -> bytes:
-        """Read the data of an upload from the client."""
+        """Join the chunks of an upload into one object. A subclass overrides this to inject damage."""
         return b"".join(chunks)
 
     def store(self, name: str, data: bytes, *, is_exclusive: bool) -> None:
-        """Carry out a write that has reached the service."""
+        """Write an object once its request has arrived.
+
+        If `is_exclusive`, raise FileExistsError if it exists.
+        """
         if is_exclusive:
             self._contents.create(name, data)
         else:
