@@ -24,7 +24,7 @@ class Exit(IntEnum):
 
 
 def failing(*, strict: bool) -> set[State]:
-    """Return the case states that make a run fail. NONSTRICT is among them only with `--strict`."""
+    """Return the case states that make a run fail. With `strict`, a broken SHOULD rule (NONSTRICT) counts."""
     return {State.FAIL, State.XPASS, *([State.NONSTRICT] if strict else [])}
 
 

@@ -55,7 +55,10 @@ class _MergedInbox(Inbox):
 
 
 class TrialCluster:
-    """The cluster of one trial: the real node n1, the simulated peers n2, n3 and so on, and the observer n9."""
+    """The cluster of one random trial: the real node n1, and the simulated peers n2, n3 and so on.
+
+    One more peer, the observer n9, is a learner that acknowledges every entry at once.
+    """
 
     def __init__(self, env: CaseEnv, plan: Plan) -> None:
         self.env = env
@@ -116,7 +119,7 @@ class TrialCluster:
         return first, self._is_founder
 
     async def restart_node(self, *, has_short_timeout: bool) -> None:
-        """Start the killed node with a short or long election timeout, and reconnect all peers."""
+        """Restart the node after a kill, with a short or long election timeout, and reconnect all peers."""
         election_ms = round(self.env.scaled(SHORT_ELECTION_MS)) if has_short_timeout else LONG_ELECTION_MS
         self.node.launch = replace(self.node.launch, election_ms=election_ms)
         self.node.under = ()

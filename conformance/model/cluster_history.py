@@ -73,7 +73,7 @@ class ClusterHistory:
         return log[: len(self.committed)] == self.committed
 
     def elect(self, choices: Choices, term: int, leader: str, log: Log) -> LeaderTerm:
-        """Make the server `leader` the leader of `term`, with `log` and a no-op entry, and return it.
+        """Record that `leader` wins `term` with `log`, append its no-op entry, and return the new `LeaderTerm`.
 
         As in a real cluster, the new leader's commit index may lag behind the entries that are committed.
         """
@@ -118,7 +118,7 @@ class ClusterHistory:
         return Entry(term, "members", data)
 
     def operation(self, choices: Choices, *, is_unique: bool = False) -> dict[str, Any]:
-        """Return a random `$kv` write that is valid in every state.
+        """Return a random write to the built-in key-value store (`$kv`) that is valid in every state.
 
         Most are increments and appends, which reveal a command that is applied twice. With `is_unique`, the
         request differs from all others, so that it can be recognized in the log.
@@ -132,7 +132,7 @@ class ClusterHistory:
         return {"op": op, "key": key} | ({} if op == "delete" else {"value": value})
 
     def batch(self, choices: Choices, leader_term: LeaderTerm) -> Batch:
-        """Return a random store batch for a leader to append.
+        """Return a random batch of writes to the replicated store, for a leader to append to its log.
 
         Some batches are based on an outdated revision of the store, so applying them must have no effect.
         """

@@ -81,7 +81,7 @@ class Deviation:
 
 
 def harmless_checks(outcome: Outcome) -> dict[str, str]:
-    """Return the rules and invariants that a failed outcome breaks only in ways that Raft allows.
+    """Return those rules and invariants that a failed case broke without violating Raft, each with the reason.
 
     Returns:
         The reason why Raft allows the behavior, by rule id or invariant id.

@@ -21,7 +21,9 @@ _OVERRUN: Final = 0.25
 
 
 class RunEstimate:
-    """The progress of a run. All times are in seconds, and `now` is a reading of a monotonic clock.
+    """Tracks the cases of a run as they start and finish, and estimates the share done and the time left.
+
+    All times are in seconds, and `now` is a reading of a monotonic clock.
 
     Args:
         cases: The selected cases.

@@ -18,7 +18,7 @@ _FILE_NAME: Final = "last-failed.json"
 
 
 class LastFailed(NamedTuple):
-    """The ids of the cases that failed or had no verdict, and the seed with which they ran."""
+    """The ids of the cases that failed, were inconclusive or had a harness error, and the seed of their run."""
 
     seed: str
     cases: frozenset[str]
@@ -34,7 +34,10 @@ def read_last_failed(out: Path) -> LastFailed | None:
 
 
 def record_last_failed(out: Path, seed: str, outcomes: Sequence[Outcome], *, strict: bool) -> None:
-    """Record a run's failures in `out`. Earlier ones with the same seed remain until their cases run again."""
+    """Save the ids of the cases that `--last-failed` should rerun in the directory `out`.
+
+    Failures of an earlier run with the same seed stay on the list until their cases run again.
+    """
     states = failing(strict=strict) | {State.INCONCLUSIVE, State.HARNESS_ERROR}
     cases = {outcome.case for outcome in outcomes if outcome.state in states}
     earlier = read_last_failed(out)

@@ -1,4 +1,7 @@
-"""The sandbox's init process. Reads a case from stdin, prints its outcome, and exits on EOF."""
+"""The first process in a case's sandbox. Runs the case that stdin names, and prints its outcome as JSON.
+
+It exits at once if stdin is closed, so that it cannot outlive the suite.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ _RECORD_REFERENCE: Final = re.compile(r"\brecord (\d+)\b")
 
 
 def frame_numbers(records: Iterable[Record]) -> dict[int, int]:
-    """Return the number of each frame in a whole trace, keyed by the index of its record."""
+    """Return a map from each frame's index among all records of a trace to its frame number, from 1."""
     indexes = (index for index, record in enumerate(records) if isinstance(record, Sent))
     return {index: number for number, index in enumerate(indexes, start=1)}
 

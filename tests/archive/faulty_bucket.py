@@ -8,7 +8,10 @@ from casty.base import platform
 
 
 class FaultyBucket:
-    """A bucket in memory. `before` is called with each operation and name, and may raise or block."""
+    """An in-memory object store whose operations a test can make fail or hang.
+
+    The hook `before` is called with each operation and object name before it runs, and may raise or block.
+    """
 
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}

@@ -1,4 +1,7 @@
-"""The behavior that every `Bucket` must have. `tests/archive/s3` runs the same tests against an S3 server."""
+"""The behavior that every `Bucket` (an archive's storage backend) must have, tested on a directory.
+
+`tests/archive/s3` runs the same tests against an S3 server.
+"""
 
 from __future__ import annotations
 

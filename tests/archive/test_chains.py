@@ -31,7 +31,10 @@ ENCODED = bytes.fromhex("0000000000000003 01 00000000 0000000000000003 02 000000
 
 
 def framed(name: str, body: bytes, version: int = 1) -> bytes:
-    """Return a start marker or segment as the manual describes it, without using the code under test."""
+    """Return the archive file `name` with this body: a header and the body, compressed with gzip.
+
+    This follows the manual's description of start markers and log segments, and uses no code under test.
+    """
     return gzip.compress(b"castyarc" + version.to_bytes(4) + hashlib.sha256(name.encode()).digest() + body)
 
 
@@ -50,7 +53,7 @@ def read_start_marker(bucket: FaultyBucket) -> chains.StartMarker:
 
 @pytest.fixture
 def bucket() -> FaultyBucket:
-    """Return a bucket that holds one chain in archive format 1, which every later release must read."""
+    """Return a bucket with one backup and its log in archive format 1, which every later release must read."""
     bucket = FaultyBucket()
     last = SNAPSHOT.last_included_index
     marker = (last - 1).to_bytes(8) + last.to_bytes(8) + SNAPSHOT.size.to_bytes(8)
@@ -62,7 +65,7 @@ def bucket() -> FaultyBucket:
 
 
 def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
-    """The code writes archive files exactly as the manual describes format 1.
+    """The code reads and writes archive files exactly as the manual describes format 1.
 
     Old archives therefore stay readable, and `gunzip` turns an archived backup into an ordinary backup file.
     """
@@ -124,7 +127,7 @@ def test_damage_is_refused_or_harmless(
 def test_segment_with_a_valid_checksum_is_still_validated(
     bucket: FaultyBucket, content: bytes, problem: str
 ) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] A log segment that is valid gzip is still refused if it is malformed, renamed or too new."""
     bucket.objects[SEGMENT] = content
     with pytest.raises(UnusableStorageError, match=problem):
         read_segment(bucket)
@@ -152,6 +155,6 @@ def test_decompression_bomb_is_refused_in_bounded_memory(
 
 @pytest.mark.parametrize(("after", "problem"), [(5, "missing, but later segments exist"), (8, "already has")])
 def test_segments_must_follow_each_other(bucket: FaultyBucket, after: int, problem: str) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] Reading an archived log fails if a segment leaves a gap or overlaps the entries before it."""
     with pytest.raises(UnusableStorageError, match=problem):
         list(chains.read_log(bucket, CHAIN, after))

@@ -70,7 +70,10 @@ async def test_times_are_refused_until_the_real_clock_has_caught_up(
 def test_change_that_is_dated_in_the_future_reveals_an_unrecorded_jump(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] A restore refuses a time just before a change that is dated in the future.
+
+    The error suggests `--until-index`. Earlier times and the end of the archive can still be restored.
+    """
     history = History(tmp_path / "archive")
     for time in (1000, 2000, 3_600_000):
         history.change(time)

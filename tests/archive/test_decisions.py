@@ -1,4 +1,7 @@
-"""The archiver's decisions: which history to continue, when to start a new chain, and what to keep."""
+"""The archiver's decisions: which archived history to continue, and when to take a new backup.
+
+A *chain* is one backup and the log after it. A *verdict* says whether a chain matches the leader's own log.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,19 @@ def commands(*values: bytes) -> list[Entry]:
 def test_chain_is_the_same_only_if_its_end_is_committed_and_equal(
     commit: Index, ours: list[Entry], expected: Verdict
 ) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] An archived log matches the leader's only if its last entries are committed and equal there.
+
+    If the leader no longer has all of those entries, the result is UNKNOWN.
+    """
     end = StartMarker(Index(5), Index(6), 0, digest_of(commands(b"a", b"b")))
     assert decisions.verdict_on(end, commit, ours) is expected
 
 
 def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] Comparing an archived log with the leader's ignores trailing no-op entries.
+
+    If there are no entries to compare, the result is UNKNOWN.
+    """
     noop = Entry(Term(2), EntryKind.NOOP, b"")
     assert decisions.up_to_last_command([noop, *commands(b"a"), noop]) == [noop, *commands(b"a")]
     assert decisions.verdict_on(StartMarker(Index(7), Index(6), 0, digest_of([])), Index(6), []) is UNKNOWN
@@ -63,9 +72,10 @@ def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
 def test_leader_never_guesses_between_lineages(
     verdicts: dict[str, Verdict], previous: str | None, expected: str | None
 ) -> None:
-    """[ACTOR-126] The leader chooses which branch (lineage) of the archive to continue, without guessing.
+    """[ACTOR-126] The leader continues a branch (lineage) of the archive only if the choice is clear.
 
-    It decides by how each branch's chain compares with its own log.
+    Among several, it prefers the one that matches its log, and then the one that it used before, unless that is
+    known to differ. Otherwise it chooses none.
     """
     by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
     stored = {0: frozenset(History("ab", lineage) for lineage in verdicts)}
@@ -88,6 +98,9 @@ def test_leader_never_guesses_between_lineages(
 def test_when_a_new_chain_begins(
     log_bytes: int, backup_bytes: int, newest_time: int, now: int, expected: bool
 ) -> None:
-    """[ACTOR-124] The current chain's age, log size and backup size decide when a new chain is due."""
+    """[ACTOR-124] A new backup is due after a day with writes, or once a large log has outgrown its backup.
+
+    It is also due if the archive holds a newer backup than the one whose log the leader is extending.
+    """
     current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
     assert decisions.needs_new_chain(current, newest_time, now, is_daily=log_bytes > 0) is expected

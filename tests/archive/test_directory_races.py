@@ -1,4 +1,4 @@
-"""An archive directory whose entries are replaced between any two system calls."""
+"""An archive directory stays safe to use while an attacker replaces its files between two system calls."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ class Attacker:
 def test_replaced_entry_never_redirects_or_blocks_an_operation(
     operation: str, entry: str, is_link: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-129]"""
+    """[ACTOR-129] No archive operation hangs or touches outside files if a path becomes a link or a pipe.
+
+    The test replaces the file or folder before each of the operation's system calls in turn.
+    """
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     outside = tmp_path / "outside"
     outside.mkdir()

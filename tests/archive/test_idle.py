@@ -1,4 +1,7 @@
-"""The archive of an application that only renews leases, and the work that goes on while it is idle."""
+"""Archiving in an application that only renews leases, and the erasures and checks that go on meanwhile.
+
+A *chain* is one backup and the log after it. An *erasure* removes deleted data from the members' disks.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ async def hold_lease(cluster: Cluster, duration: float = 10.0) -> None:
 
 
 def archived_entries(bucket: FaultyBucket) -> list[Entry]:
-    """Return the log of the archive's only chain, which must have no gap."""
+    """Return the log entries that follow the archive's only backup. The log must have no gap."""
     (chain,) = chains.chains_in(bucket)
     base = chains.read_start_marker(bucket, chain.name).last
     return [entry for segment in chains.read_log(bucket, chain.name, base) for entry in segment]
@@ -118,9 +121,9 @@ async def test_renewals_are_deferred_but_never_omitted(
 async def test_renewals_make_no_daily_chain_due(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] A cluster that only renews leases starts no new daily chain, even after a change of leader.
+    """[ACTOR-124] A cluster that only renews leases takes no daily backup, even after a change of leader.
 
-    The next real write starts one. The test shortens a day to 20 seconds.
+    The next real write causes one. The test shortens a day to 20 seconds.
     """
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
     monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 3)
@@ -144,7 +147,7 @@ async def test_renewals_make_no_daily_chain_due(
 
 @pytest.mark.extended
 async def test_erasure_waits_only_briefly_for_a_hanging_archive(cluster: Cluster, bucket: FaultyBucket) -> None:
-    """[ACTOR-125]"""
+    """[ACTOR-125] Erasing deleted data from the disk waits a few seconds for a hanging upload, then goes on."""
     system = await cluster.start(1, setup_notes, archive=URL)
     await asyncio.sleep(2)
     bucket.delay(1000, "create")
@@ -162,9 +165,9 @@ async def test_erasure_waits_only_briefly_for_a_hanging_archive(cluster: Cluster
 async def test_chain_that_cannot_be_restored_is_replaced(
     cluster: Cluster, bucket: FaultyBucket, damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-125] A missing or damaged file before the chain's end makes the leader start a new chain.
+    """[ACTOR-125] The leader uploads a new backup if the current one, or a segment of its log, is unreadable.
 
-    An intact chain is kept, and a new leader reads its segments only once.
+    If all files are intact, it takes no new backup, and a new leader reads each segment only once.
     """
     monkeypatch.setattr(archiver, "LISTING_SECONDS", 5.0)
     monkeypatch.setattr(archiver, "SEGMENT_SECONDS", 1.0)

@@ -36,7 +36,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[StubServer]:
 
 
 def assert_no_secret(error: BaseException) -> None:
-    """Check an error's text, and that no original error is attached, which an error tracker would collect."""
+    """Assert that an error's text has no secret, and that it has no cause or context that could leak one."""
     assert "HUNTER2" not in "".join(traceback.format_exception_only(error))
     assert error.__cause__ is None
     assert error.__context__ is None
@@ -185,7 +185,10 @@ def test_upload_reads_only_a_bounded_distance_ahead_of_the_server(server: StubSe
 async def test_node_archives_nothing_in_a_server_that_ignores_conditional_writes(
     server: StubServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two writers could overwrite each other's parts there, so the node reports it and begins no chain."""
+    """If the server ignores conditional writes, the node logs that and uploads nothing but its test objects.
+
+    Two writers could overwrite each other's files there.
+    """
     async with casty.embedded(tmp_path, lambda system: None, archive=URL), asyncio.timeout(30):
         while "conditional writes" not in caplog.text:
             await asyncio.sleep(0.02)

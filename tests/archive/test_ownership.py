@@ -61,14 +61,14 @@ def follow_advice(bucket: Bucket, error: str | None) -> None:
 
 
 def add_foreign_segment(bucket: Bucket, chain: Chain) -> None:
-    """Extend a chain as a clone of its cluster would."""
+    """Append a log segment to an archived backup's log, as a clone of its cluster would."""
     base = chains.read_start_marker(bucket, chain.name).last
     last = base + sum(map(len, chains.read_log(bucket, chain.name, base)))
     chains.write_segment(bucket, chain.name, last + 1, [Entry(Term(1), EntryKind.COMMAND, b"a clone's")])
 
 
 def add_foreign_chain(bucket: FaultyBucket, time: int, cluster: str, lineage: str = chains.MAIN) -> Chain:
-    """Store a complete chain that cannot be compared with any log."""
+    """Store and return a dummy chain (an archived backup) that cannot be compared with any node's log."""
     chain = chains.new_chain(time, cluster, lineage, 0)
     chains.write_start_marker(bucket, chain.name, chains.StartMarker(Index(2), Index(1), 0, bytes(32)))
     bucket.objects[f"{chain.name}/{chains.BACKUP}"] = b""
@@ -79,7 +79,10 @@ def add_foreign_chain(bucket: FaultyBucket, time: int, cluster: str, lineage: st
 async def test_replaced_owner_serves_without_archiving_until_it_takes_the_archive_back(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-125] [ACTOR-126]"""
+    """[ACTOR-125] [ACTOR-126] A cluster whose archive was taken over accepts writes, but archives none.
+
+    Its status recommends a `--take-over` command, after which those writes are archived.
+    """
     system = await cluster.start(3, setup_notes, archive=URL)
     await asyncio.sleep(2)
     assert len(bucket.names("directories-0000000000")) == 3
@@ -106,7 +109,10 @@ async def test_replaced_owner_serves_without_archiving_until_it_takes_the_archiv
 async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timeline(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] If the archive is taken over just as the leader begins a backup, no backup is stored.
+
+    The leader reports that the archive belongs to another cluster.
+    """
 
     def take_over_before_marker(operation: str, name: str) -> None:
         if operation == "create" and name.endswith(chains.START_MARKER):
@@ -258,7 +264,7 @@ async def test_copy_of_a_directory_writes_only_after_a_take_over(
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_take_over_by_cluster_id_allows_inode_numbers_to_change(tmp_path: Path) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] After a take-over by cluster id alone, copies of the data directory may archive."""
     archive = tmp_path / "archive"
     archive.mkdir()
     bucket = Folder(archive)
@@ -273,7 +279,7 @@ async def test_take_over_by_cluster_id_allows_inode_numbers_to_change(tmp_path: 
 
 @pytest.mark.parametrize("is_simultaneous", [False, True])
 def test_only_one_of_two_racing_take_overs_succeeds(is_simultaneous: bool) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] If two clusters take over from the same owner, the second fails and the first wins."""
     bucket = FaultyBucket()
     chain = add_foreign_chain(bucket, 5, "cd" * 16)
     after = listing_of(bucket).current
@@ -301,7 +307,7 @@ def test_only_one_of_two_racing_take_overs_succeeds(is_simultaneous: bool) -> No
     ids=["empty", "not text", "nested", "large", "bad id"],
 )
 def test_malformed_record_makes_its_timeline_ambiguous(record: bytes) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] An archive with a malformed ownership record has an unclear owner, and is not empty."""
     bucket = FaultyBucket()
     chains.write_object(bucket, "owner-0000000001/record", [record])
     listing = listing_of(bucket)

@@ -73,7 +73,7 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Accident:
 
 
 def test_a_node_starts_from_the_state_before_the_accident(accident: Accident, tmp_path: Path) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] After `casty restore --until`, a node has the orders that were deleted after that time."""
     options = ["--node-id", "n1", "--until", accident.before.isoformat()]
     assert main(["restore", str(accident.archive), str(tmp_path), *options]) == 0
 
@@ -86,7 +86,7 @@ def test_a_node_starts_from_the_state_before_the_accident(accident: Accident, tm
 
 @pytest.mark.parametrize("has_time", [False, True])
 def test_export_and_check_backup_apply_the_log(has_time: bool, accident: Accident, tmp_path: Path) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] `casty export` and `check_backup` see an archive's latest state, or that at a given time."""
     expected = [("a", 1), ("b", 2), ("c", 3)] if has_time else [("c", 3)]
     options = ["--until", accident.before.isoformat()] if has_time else []
     assert main(["export", str(accident.archive), str(tmp_path / "db"), *options]) == 0
@@ -159,7 +159,7 @@ EMPTY_ARRAYS = b"\xdd" + (2 << 20).to_bytes(4) + b"\x90" * (2 << 20)
 
 @contextmanager
 def little_memory() -> Generator[None]:
-    """Fail if the block allocates 32 MiB at once."""
+    """Fail if the block's peak memory use reaches 32 MiB."""
     tracemalloc.start()
     try:
         yield
@@ -241,7 +241,10 @@ def test_large_compressible_item_is_verified_and_restored_in_little_memory(large
 def test_forged_batch_is_refused_or_skipped_in_little_memory(
     before: bytes, after: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[REPLICA-2]"""
+    """[REPLICA-2] Every reader of an archive refuses a log entry that would need 130 MB to decode.
+
+    A restore with `--skip-entries` gets past it. Neither uses much memory.
+    """
     history = History(tmp_path / "archive")
     history.change(1)
     history.command(MARK + before + EMPTY_ARRAYS + after)

@@ -51,7 +51,10 @@ type Items = dict[bytes, bytes]
 
 
 class History:
-    """A made-up committed log, from which a test writes chains. Times are in milliseconds after `START`."""
+    """A made-up committed log, from which a test writes backups and log segments to an archive.
+
+    Times are in milliseconds after `START`.
+    """
 
     def __init__(self, archive: Path, cluster: int = 1, lineage: str = chains.MAIN) -> None:
         archive.mkdir(exist_ok=True)
@@ -72,7 +75,7 @@ class History:
         self.entries.append(Entry(self._term, EntryKind.COMMAND, data))
 
     def change(self, time: int, writes: Writes | None = None) -> None:
-        """Append a batch. By default, it adds a key that is named after its index."""
+        """Append an entry with `writes`, dated `time`. By default, it adds a key named after its index."""
         if writes is None:
             writes = Writes()
             writes.keys[b"~%d" % (len(self.entries) + 1)] = b"value"
@@ -236,7 +239,10 @@ def test_any_time_gives_exactly_its_state_or_a_refusal(
 def test_a_restore_stops_at_its_target_and_is_paused_unless_resumed(
     options: list[str], index: int, history: History
 ) -> None:
-    """[REPAIR-3]"""
+    """[REPAIR-3] A restore gives the state at `--until` or `--until-index`, or else the latest state.
+
+    The restored actors are paused, unless `--resume` is given.
+    """
     history.write_chain(2500, 2, [5, 9, 12])
     history.write_chain(10_500, 10, [15, 20])
     assert restored(history, *options) == (history.items_at(index), [])
@@ -259,9 +265,9 @@ def test_restored_entries_keep_their_terms(history: History) -> None:
 
 
 def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
-    """A restore uses an older chain if its log reaches further than the newest chain does.
+    """A restore uses an older backup if the log after it reaches further than the newest backup and its log.
 
-    This happens when the leader extends the old chain while it uploads a new backup, and then dies.
+    This happens when the leader extends the old log while it uploads a new backup, and then dies.
     """
     history.write_chain(2500, 2, [12])
     history.write_chain(10_500, 10, [])
@@ -270,10 +276,10 @@ def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
 
 
 def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
-    """A time between two chains can be restored if nothing changed between them.
+    """A time between the end of one backup's log and the next backup can be restored if nothing changed then.
 
-    Here the second chain's backup was taken much later, after an election, but its last change is the first
-    chain's last change.
+    Here the second backup was taken much later, after an election, but its last change is that of the first
+    log.
     """
     history = History(tmp_path / "archive")
     history.change(1000)
@@ -386,7 +392,10 @@ def test_links_and_pipes_are_reported_as_damage(
 def test_an_older_chain_does_not_silently_replace_a_linked_one(
     history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-129]"""
+    """[ACTOR-129] If the newest backup's folder is a symbolic link, a restore refuses to use an older backup.
+
+    The error gives the `--until-index` that selects the older one explicitly.
+    """
     history.write_chain(2500, 2, [12])
     chain = history.write_chain(10_500, 10, [20])
     chain.symlink_to(chain.rename(tmp_path / "moved"))
@@ -411,7 +420,7 @@ def test_backup_of_another_chain_is_refused(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """[ACTOR-129]"""
+    """[ACTOR-129] Restoring and verifying fail if a backup file was overwritten with another valid backup."""
     other = History(tmp_path / "other", cluster)
     other.entries = history.entries
     shutil.copy(other.write_chain(0, base, [], callback) / chains.BACKUP, history.write_chain(10_500, 10, []))
@@ -429,7 +438,7 @@ def test_backup_of_another_chain_is_refused(
     ],
 )
 def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: History) -> None:
-    """[ACTOR-129]"""
+    """[ACTOR-129] A restore succeeds even if the start marker, which describes a backup, is unreadable."""
     marker = history.write_chain(10_500, 10, [20]) / chains.START_MARKER
     (flip_a_bit if harm == "damaged" else Path.unlink)(marker)
     if harm == "pipe":

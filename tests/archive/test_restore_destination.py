@@ -80,7 +80,7 @@ def data_files(directory: Path) -> dict[str, bytes]:
 def test_restore_discards_the_files_of_a_node_that_never_joined_a_cluster(
     archive: Path, tmp_path: Path
 ) -> None:
-    """[STORE-32]"""
+    """[STORE-32] A restore succeeds in a directory where a node has run, but stored no vote or log."""
     start_node(tmp_path / "data")
     assert restore(archive, tmp_path / "data") == 0
     assert log_in(tmp_path / "data")
@@ -110,7 +110,7 @@ def test_restore_discards_nothing_else(content: str, archive: Path, tmp_path: Pa
 def test_restore_that_fails_at_any_rename_leaves_nothing(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-128] [STORE-32]"""
+    """[ACTOR-128] [STORE-32] Whichever file rename fails, a restore removes the directory it created."""
     directory = tmp_path / "data"
 
     def rename(self: Disk, old: Path, new: Path) -> None:
@@ -152,7 +152,10 @@ def test_if_missing_keeps_existing_data_without_reading_the_archive(archive: Pat
 
 
 def test_if_missing_lets_a_node_start_empty_only_if_the_archive_is_empty(tmp_path: Path) -> None:
-    """[ACTOR-131]"""
+    """[ACTOR-131] `casty restore --if-missing` fails on a missing archive, but succeeds on an empty one.
+
+    In that case it leaves an empty data directory, and writes nothing to the archive.
+    """
     directory = tmp_path / "data"
     assert restore(tmp_path / "archive", directory, "--if-missing", "--take-over") == 78
     (tmp_path / "archive").mkdir()

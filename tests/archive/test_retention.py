@@ -1,4 +1,8 @@
-"""Which old chains and ownership records are deleted from an archive, also after a change of owner."""
+"""Which old chains and ownership records are deleted from an archive, also after a change of owner.
+
+A *chain* is one full backup and the log after it. A *timeline* is the period in which one cluster owns the
+archive.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ __all__ = ["bucket"]
 
 
 def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:
-    """[ACTOR-127] The archives are random, and have unfinished chains. The clock may be far ahead."""
+    """[ACTOR-127] A backup expires only if no time in the retention period needs it, and the newest never do.
+
+    Unfinished backups expire after a day. The archives are random, and the clock may be far ahead.
+    """
     random = Random(0)
     for _ in range(300):
         now = random.choice([10, 100]) * DAY_MS
@@ -112,9 +119,9 @@ async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain
 async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
     cluster: Cluster, owners: Owners, case: str, kept_count: int
 ) -> None:
-    """[ACTOR-127] An earlier owner's last chain expires only if the next owner was restored from its end.
+    """[ACTOR-127] An earlier owner's last backup expires only if the next was restored from its log's end.
 
-    An owner's records stay in the archive for as long as one of its chains does.
+    An owner's records stay in the archive for as long as one of its backups does.
     """
     owners.take_over(None)
     timeline = owners.records.list_archive().current
@@ -144,7 +151,7 @@ async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
 async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
     cluster: Cluster, owners: Owners, case: str
 ) -> None:
-    """[ACTOR-127]"""
+    """[ACTOR-127] Nothing is deleted after a conflict or a take-over, or if a second cluster has data."""
     own = owners.add_chains(4)
     if case == "conflict":
         owners.records.mark_conflict(owners.records.list_archive().current, owners.owner)
@@ -158,7 +165,7 @@ async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
 
 
 async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Cluster, owners: Owners) -> None:
-    """[ACTOR-127] The first owner's last chain is kept even after all of the second owner's data has expired.
+    """[ACTOR-127] The first owner's last backup is kept even after all of the second owner's data has expired.
 
     The third owner was restored from the second, but no owner was restored from the first.
     """
@@ -174,9 +181,9 @@ async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Clu
 
 
 async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: Owners) -> None:
-    """[ACTOR-127] [ACTOR-129] A damaged chain does not count among the newest chains, which never expire.
+    """[ACTOR-127] [ACTOR-129] A damaged backup does not count among the newest backups, which never expire.
 
-    An older, intact chain is kept as well.
+    An older, intact backup is kept as well.
     """
     own = owners.add_chains(4)
     owners.bucket.objects[f"{own[2].name}/{chains.BACKUP}"] = b"damaged"
@@ -188,10 +195,9 @@ async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: 
 async def test_erased_data_leaves_the_archive_of_an_idle_cluster(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-127] After an erasure, even an idle cluster starts daily chains until the earlier ones have
-    expired.
+    """[ACTOR-127] After erasing data, even an idle cluster takes daily backups until the older ones expire.
 
-    Then it stops starting new ones. The test shortens a day to 20 seconds.
+    Then it stops taking them. The test shortens a day to 20 seconds.
     """
     monkeypatch.setattr(decisions, "DAY_MS", 20_000)
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)

@@ -1,4 +1,7 @@
-"""Runs the commands of `operations/restore-runbooks.md` in a shell. `tests/archive/s3` uses a bucket."""
+"""Runs the commands of `operations/restore-runbooks.md` in a shell, with a directory as the archive.
+
+`tests/archive/s3` repeats these tests with an S3 bucket.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,10 @@ def kubernetes_pod(number: int = 0) -> files.Launch:
 
 
 class Machine:
-    """A working directory with the application, and an address that stands in for those on the page."""
+    """A stand-in for an operator's machine: a directory with the application, and a free loopback port.
+
+    It adapts the commands and containers of the runbooks page to these, and runs them.
+    """
 
     def __init__(self, folder: Path, url: str, variables: Mapping[str, str]) -> None:
         folder.mkdir()
@@ -107,7 +113,7 @@ class Machine:
         self.address = f"127.0.0.1:{self._port}"
 
     def shell_command(self, line: str) -> files.Launch:
-        """Adapt a command line of the page to this machine."""
+        """Return a shell command for a line of the runbook, with this machine's port and archive filled in."""
         line = line.replace("8101", self._port).replace("s3://backups/shop", shlex.quote(self._url))
         return files.Launch(["sh", "-c", f"exec {line}"], {})
 
@@ -201,7 +207,10 @@ def read_only_credentials() -> dict[str, str]:
 
 @contextlib.asynccontextmanager
 async def running_production(folder: Path, url: str) -> AsyncIterator[None]:
-    """Run production with a pending job in its archive, and check that the block does not disturb it."""
+    """Run a production node during the block, with a pending job in its archive.
+
+    Afterwards, check that the job is still pending and that the node can still archive its writes.
+    """
     production = Machine(folder / "production", url, {"NO_WORKER": "1"})
     container = production.container(podman_container())
     async with production.serve(container):  # the shutdown uploads the job without the usual delay
@@ -221,7 +230,10 @@ async def running_production(folder: Path, url: str) -> AsyncIterator[None]:
 async def test_container_restores_itself_onto_an_empty_disk(
     launch: files.Launch, url: str, tmp_path: Path
 ) -> None:
-    """[ACTOR-130] The restored node runs the pending job, and archives its own writes for the next restore."""
+    """[ACTOR-130] A container that lost its disk restores itself from the archive, and runs its pending job.
+
+    It archives its own writes too, so they survive a second loss of the disk.
+    """
     machine = Machine(tmp_path / "machine", url, {"NO_WORKER": "1"})
     container = machine.container(launch)
     async with machine.serve(container):

@@ -21,7 +21,7 @@ DIRECTORY = f"{'ab' * 16}-1f"
 
 
 def history_of(archive: Path, cluster: int, seconds: range, lineage: str = chains.MAIN) -> History:
-    """Return a history whose entries from 2 on are dated at the given seconds."""
+    """Return a made-up log with one write at each of the given seconds, beginning at entry 2."""
     history = History(archive, cluster, lineage)
     for second in seconds:
         history.change(1000 * second)
@@ -30,7 +30,7 @@ def history_of(archive: Path, cluster: int, seconds: range, lineage: str = chain
 
 @pytest.fixture
 def first(tmp_path: Path) -> History:
-    """Return the log of the archive's first owner, stored as one chain.
+    """Return the log of the archive's first owner, archived as one backup and one log segment.
 
     Entries 2 to 20 are dated at seconds 2 to 20.
     """
@@ -94,7 +94,10 @@ def test_restore_point_stands_in_until_the_new_owner_has_a_chain(
 def test_ambiguous_archive_refuses_until_it_is_taken_over(
     cause: str, first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] If an archive's owner is unclear, restoring and verifying need `--chain` to select a backup.
+
+    They work without it again after `--take-over`, once the new owner has uploaded a backup.
+    """
     if cause == "conflict":
         OwnerRecords(Folder(first.archive)).mark_conflict(Timeline(0), OwnerId(FIRST))
     elif cause == "damaged record":
@@ -152,7 +155,10 @@ def test_mistyped_take_over_changes_nothing(first: History, capsys: pytest.Captu
 def test_list_names_the_chain_that_holds_what_the_new_owner_lacks(
     index: int, is_kept: bool, first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-127]"""
+    """[ACTOR-127] `casty backup --list` names an earlier owner's backup that is kept until deleted by hand.
+
+    It does so only if the new owner was restored from before that log's end, and has a backup of its own.
+    """
     (chain,) = first.archive.iterdir()
     take_over_by_restore(first, index)
     assert backup(first, "--list") == 0

@@ -113,7 +113,10 @@ async def test_restored_copy_refuses_only_its_first_start_on_the_archive(
 async def test_empty_members_stay_unready_until_the_archive_is_empty(
     cluster: Cluster, bucket: FaultyBucket, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-130] [FORM-16]"""
+    """[ACTOR-130] [FORM-16] New members do not form a cluster while their archive holds another's backups.
+
+    They stay unready and log a restore command. Once the archive is emptied, the cluster forms.
+    """
     await add_note(tmp_path / "lost")
     starting = asyncio.create_task(cluster.start(3, setup_notes, archive=URL))
     await asyncio.sleep(8)
@@ -145,7 +148,10 @@ async def test_empty_member_joins_while_the_archive_is_down(
 async def test_fencing_tokens_rise_after_a_restore_that_lacks_the_latest_renewals_and_grants(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:
-    """[ACTOR-124] The disk is lost after a minute of deferred renewals, and a grant that was never archived."""
+    """[ACTOR-124] A lease granted after a restore has a higher fencing token than any from before it.
+
+    That holds although the archive lacks a minute of renewals and the last grant.
+    """
     async with casty.embedded(tmp_path / "lost", setup_notes, archive=URL) as system:
         async with system.lease("printer"):
             await asyncio.sleep(60)

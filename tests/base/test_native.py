@@ -71,7 +71,10 @@ def test_rename_gives_up_after_two_seconds(tmp_path: Path, monkeypatch: pytest.M
 
 @windows_only
 def test_directory_can_be_created_in_a_parent_that_cannot_be_opened_for_writing(tmp_path: Path) -> None:
-    """Users may create a directory in the root of a drive, but may not flush the root."""
+    """`Disk.make_directory` succeeds even if it cannot open the parent directory to flush it.
+
+    On Windows, users may create a directory in the root of a drive, but may not flush the root.
+    """
     if sys.platform == "win32":
         import _winapi
 

@@ -260,7 +260,10 @@ EXTREME_TIMES = [
 
 
 def comparable(value: Any) -> Any:
-    """Replace an aware datetime with its instant, because Python ignores `fold` within one time zone."""
+    """Return a comparison key for a value: the instant of an aware datetime, and otherwise the value itself.
+
+    Python ignores `fold` when it compares datetimes within one time zone.
+    """
     if isinstance(value, datetime) and value.tzinfo is not None:
         return value - datetime(2000, 1, 1, tzinfo=UTC)
     return value
@@ -374,14 +377,14 @@ def test_the_command_names_each_column_that_is_inexact_or_mixed(
 
 
 def test_an_integer_that_python_refuses_to_format_is_complete(tmp_path: Path) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] A 50,000-digit integer is exported as infinity, with all its digits in `value_exact`."""
     write_backup(tmp_path, {"number": {"value": CODEC.encode(10**50_000 - 1)}})
     assert export(tmp_path) == 0
     assert query(tmp_path, "SELECT value, value_exact FROM number") == [(math.inf, "9" * 50_000)]
 
 
 def test_large_and_deep_values_are_complete(tmp_path: Path) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] A 2 MiB value, and a map nested to the maximum depth, are exported without truncation."""
     large = os.urandom(2 << 20)
     deep = pack(0)
     for _ in range(p.DEPTH_MAX):
@@ -441,7 +444,7 @@ def test_odd_names_lose_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Path) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] Attributes beyond SQLite's column limit are exported to a second table, and none is lost."""
     with closing(sqlite3.connect(":memory:")) as connection:
         columns_max = connection.getlimit(sqlite3.SQLITE_LIMIT_COLUMN)
     actors = {"wide/1": {f"a{number}": pack(number) for number in range(columns_max)}}
@@ -456,7 +459,7 @@ def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Pa
 
 
 def test_unknown_attributes_are_exported_and_internal_records_are_not(tmp_path: Path) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] Attributes stored as `name?` are exported as `name`. Internal records are left out."""
     actors: Actors = {
         "cart/ann": {"count": pack(1)},
         "cart/bob": {"count?": pack(2), "lines?": [(pack("tea"), pack(3))]},
@@ -477,7 +480,7 @@ def test_unknown_attributes_are_exported_and_internal_records_are_not(tmp_path: 
 def test_the_backups_of_earlier_releases_are_exported(
     release: str, actors: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] Backups from Casty 0.3 and 0.4 export to a valid database with all their actors and rows."""
     backup = ROOT / "tests" / "compatibility" / f"{release}.backup"
     assert main(["export", str(backup), str(tmp_path / "db")]) == 0
     assert f"exported {actors} actors and 3 table rows" in capsys.readouterr().out
@@ -527,7 +530,10 @@ INVALID_VALUES = {
 def test_an_invalid_value_fails_the_export(
     stored: bytes, in_row: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-123] The error names the actor and its attribute."""
+    """[ACTOR-123] An undecodable value fails the export, and the error names the actor and its attribute.
+
+    No output file is left.
+    """
     write_backup(tmp_path, {**ONE_CART, "cart/bob": {"bad": [(pack(1), stored)] if in_row else stored}})
     assert export(tmp_path) == 78
     assert "'bad' of the actor 'cart/bob'" in capsys.readouterr().err
@@ -538,7 +544,7 @@ def test_an_invalid_value_fails_the_export(
 def test_an_invalid_record_fails_the_export(
     record: object, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] A malformed map of attributes fails the export, which names the actor and leaves no file."""
     write_backup(tmp_path, ONE_CART, {actor_key("cart/bob"): bytes(REVISION_BYTES) + pack(record)})
     assert export(tmp_path) == 78
     assert "the record of the actor 'cart/bob'" in capsys.readouterr().err
@@ -546,7 +552,7 @@ def test_an_invalid_record_fails_the_export(
 
 
 def test_a_missing_or_damaged_backup_leaves_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] Exporting a missing or damaged backup exits with status 78, says why, and creates no file."""
     assert export(tmp_path) == 78
     assert f"backup: {NOT_FOUND}" in capsys.readouterr().err
     write_backup(tmp_path, ONE_CART)
@@ -560,7 +566,7 @@ def test_a_missing_or_damaged_backup_leaves_nothing(tmp_path: Path, capsys: pyte
 def test_a_full_disk_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] On a full disk, the export says so, exits with status 74, and removes its partial file."""
     connect = sqlite3.connect
 
     def connect_with_little_space(path: Path, **options: Any) -> sqlite3.Connection:
@@ -579,7 +585,7 @@ def test_a_full_disk_leaves_nothing(
 def test_an_interrupted_export_leaves_nothing(
     number: signal.Signals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] On SIGINT or SIGTERM, the export exits with status 130 and removes its partial file."""
     write_backup(tmp_path, ONE_CART)
     during_export(monkeypatch, lambda: signal.raise_signal(number))
     # A shell starts background jobs with SIGINT ignored.
@@ -607,7 +613,7 @@ def test_a_name_that_is_taken_is_refused(name: str, tmp_path: Path) -> None:
 
 
 def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] If another program creates the output file meanwhile, the export fails and keeps it."""
     write_backup(tmp_path, ONE_CART)
     during_export(monkeypatch, lambda: (tmp_path / "db").write_text("precious"))
     assert export(tmp_path) == 64
@@ -617,7 +623,7 @@ def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypat
 
 @pytest.mark.platforms("linux", "darwin", reason="Windows has no file modes")
 def test_only_the_owner_can_ever_read_the_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-123]"""
+    """[ACTOR-123] The exported file has mode 0600 both during and after the export, even with a umask of 0."""
     modes: dict[str, int] = {}
 
     def record_modes() -> None:

@@ -36,7 +36,7 @@ def setup(system):
 
 
 def records_of(folder: Path, source: str, *arguments: str) -> tuple[int, list[dict[str, Any]]]:
-    """Run a command on an application until it exits by itself, and return its status and its log."""
+    """Run a `casty` command on the application `source`, and return its exit status and parsed JSON log."""
     (folder / "shop.py").write_text(source)
     command = [sys.executable, "-m", "casty", *arguments, "shop:setup", "--log-format", "json"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60, check=False)

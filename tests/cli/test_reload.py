@@ -45,7 +45,7 @@ def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def save(code: str) -> None:
-    """Replace the application atomically, as editors do, so that one edit causes exactly one reload."""
+    """Replace `shop.py` with `code` atomically, as editors do, so that one edit causes exactly one reload."""
     Path("shop.tmp").write_text(code)
     os.replace("shop.tmp", "shop.py")
 

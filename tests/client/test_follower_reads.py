@@ -210,7 +210,10 @@ async def test_learner_serves_reads_until_it_is_removed(cluster: Cluster) -> Non
 async def test_clients_spread_out_again_after_a_rolling_restart(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-133]: Each client also closes the connections that it opened in the meantime."""
+    """[ACTOR-133]: After a rolling restart, clients again spread their reads over all followers.
+
+    Each client ends up with two connections, having closed the others that it opened in the meantime.
+    """
     clients = await asyncio.gather(*(connect(cluster) for _ in range(24)))
     for name in [*await followers(cluster), await cluster.leader()]:
         await cluster.stop(name)

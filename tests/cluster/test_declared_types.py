@@ -158,8 +158,9 @@ def forget_constructed() -> Iterator[None]:
 
 @dataclass
 class Peers:
-    """A test cluster with two peers that try to make its members construct the undeclared class
-    `Settings`.
+    """A test cluster, with a client and a non-member node that try to make it construct `Settings`.
+
+    The application has not declared that class, so the members must refuse.
     """
 
     cluster: Cluster
@@ -340,7 +341,10 @@ async def set_attribute(peers: Peers) -> None:
 async def test_an_undeclared_class_is_never_constructed(
     cluster: Cluster, attack: Callable[[Peers], Awaitable[None]]
 ) -> None:
-    """[ACTOR-108] CLIENT-7"""
+    """[ACTOR-108] CLIENT-7: No member constructs an undeclared class that a client or a non-member node sends.
+
+    The attacks put it in messages, queries, context, replies, job outcomes and administrative requests.
+    """
     peers = await Peers.start(cluster)
     await attack(peers)
     await peers.report()
@@ -348,8 +352,9 @@ async def test_an_undeclared_class_is_never_constructed(
 
 
 async def test_clients_may_send_message_subclasses_and_job_results_and_errors(cluster: Cluster) -> None:
-    """[ACTOR-108] Members accept these classes from a client, although the actor's message type does not
-    list them.
+    """[ACTOR-108] Members accept a client's message subclass, job result and job error without registration.
+
+    The actor's message type lists none of these classes.
     """
     peers = await Peers.start(cluster)
     shelf = peers.client.ref("shelf/1", Shelf)
@@ -451,7 +456,10 @@ async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cl
 async def test_only_members_with_a_member_certificate_may_send_undeclared_classes(
     tmp_path: Path, role: str
 ) -> None:
-    """[ACTOR-108] CLIENT-7: A client is restricted whichever certificate it has."""
+    """[ACTOR-108] CLIENT-7: Over TLS, only a node with a member certificate may send an undeclared class.
+
+    A client made with `casty.connect` is refused whichever certificate it has.
+    """
     certificates = authority(tmp_path)
     tls = certificates.issue("peer", role=role)
     async with node(size=1, node_id="n1", tls=certificates.issue("n1")) as member:

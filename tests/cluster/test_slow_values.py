@@ -91,7 +91,10 @@ async def report_progress(peers: Peers) -> None:
 async def test_values_that_are_slow_to_decode_are_refused(
     cluster: Cluster, attack: Callable[[Peers], Awaitable[None]]
 ) -> None:
-    """[ACTOR-88] CLIENT-6"""
+    """[ACTOR-88] CLIENT-6: A member refuses or drops a client's value that would take too long to decode.
+
+    The attacks put such a value in messages, queries, context, and a job's result, error and progress.
+    """
     await attack(await Peers.start(cluster))
 
 

@@ -1,4 +1,4 @@
-"""The part of the fixtures' application that uses the features added in 0.5.
+"""The actors that write and read the compatibility fixtures for the features added in 0.5, such as indexes.
 
 The fixtures refer to this module, its classes, their fields and their indexes by name, so do not rename them.
 """

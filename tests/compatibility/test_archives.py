@@ -45,9 +45,7 @@ class State(NamedTuple):
         return None if self.second is None else datetime.fromtimestamp(self.second, UTC)
 
     def history_in(self, archive: Path) -> str:
-        """Return this state's history name, `CLUSTER-LINEAGE`, taken from the name of a backup chain in
-        `archive`.
-        """
+        """Return the `--chain` value, `CLUSTER-LINEAGE`, that selects this state's branch of `archive`."""
         _, cluster, lineage, _ = min(archive.glob(f"*-{self.lineage}*")).name.split("-")
         return f"{cluster}-{lineage}"
 
@@ -200,7 +198,7 @@ def test_the_records_of_the_owners_are_read_as_they_were_written(owners: Path) -
 
 @since_0_6
 def test_an_export_sees_the_data_of_the_last_owner(owners: Path, tmp_path: Path) -> None:
-    """[ACTOR-126]"""
+    """[ACTOR-126] Exporting a release's archive that has changed owners gives the last owner's data."""
     assert main(["export", str(owners), str(tmp_path / "db")]) == 0
     with closing(sqlite3.connect(tmp_path / "db")) as database:
         assert database.execute('SELECT "count" FROM cart').fetchall() == [(6,)]
@@ -208,6 +206,6 @@ def test_an_export_sees_the_data_of_the_last_owner(owners: Path, tmp_path: Path)
 
 @since_0_6
 def test_a_recorded_clock_jump_refuses_the_times_that_it_makes_ambiguous(owners: Path) -> None:
-    """[ACTOR-128]"""
+    """[ACTOR-128] `check_backup` refuses a time at which a release's archive says the clock was ahead."""
     with pytest.raises(UnusableStorageError, match="run ahead of the real ones"):
         check_backup(owners, shop.setup, until=datetime.fromtimestamp(520, UTC))

@@ -1,4 +1,4 @@
-"""The limits and revocations that each release since 0.6 has issued keep their meaning."""
+"""Certificates issued by each release since 0.6 keep their access limits, and revoked ones stay revoked."""
 
 from __future__ import annotations
 

@@ -30,12 +30,15 @@ def setup_without_barcode_index(system: DistributedActorSystem) -> None:
 
 
 async def write_first_product(system: DistributedActorSystem) -> None:
-    """Write the index entries that belong in the data directory's snapshot."""
+    """Store one product with values of every indexable type, for the fixture's snapshot."""
     await system.ref("product/a").ask(Describe("apple", 1, VALUES))
 
 
 async def write_other_products(system: DistributedActorSystem) -> None:
-    """Write index entries to the log, with a duplicate at which the later build of `by_barcode` gets stuck."""
+    """Store three more products, for the fixture's log.
+
+    One repeats a barcode, so the later build of the unique index `by_barcode` gets stuck there.
+    """
     await system.ref("product/b").ask(Describe("bread", 2, VALUES))
     await system.ref("product/c").ask(Describe("cheese", 1))
     await system.ref("product/d").ask(Describe("dates", 4))
@@ -53,7 +56,7 @@ async def write_long_job_key(system: DistributedActorSystem) -> None:
 
 
 async def write_host(system: DistributedActorSystem) -> None:
-    """Make `system` the owner of every shard, and store the fencing token that its actors get."""
+    """Make `system` host every shard of the distributed actor `till`, and store the fencing token it gets."""
     system.distribute("till", Till, duration=30)
     token = await system.ref("till/1", Till).ask("token")
     await system.ref("cart/shard-token").ask(str(token))
@@ -67,9 +70,9 @@ def read_mapped_files() -> dict[str, bytes]:
 
 
 async def write_archive() -> None:
-    """Record an archive with two chains.
+    """Write this release's archive fixture, which has two backups, each followed by its log.
 
-    The cluster starts with the oldest store format, so the log of the first chain includes an activation.
+    The cluster starts with the oldest store format, so the first log includes the switch to a newer one.
     `test_archives.py` lists what the archive holds at each time.
     """
     loop = asyncio.get_running_loop()

@@ -23,7 +23,10 @@ OTHER_CLUSTER = OwnerId("ab" * 16)
 
 
 async def write_owners() -> None:
-    """Record an archive with a clock jump, that another cluster takes over and its first owner takes back."""
+    """Write this release's fixture of an archive that changes owners.
+
+    The first owner's clock jumps, another cluster takes the archive over, and the first owner takes it back.
+    """
     bucket = FaultyBucket()
     records = OwnerRecords(bucket)
     cluster = Cluster()
@@ -57,7 +60,10 @@ async def write_owners() -> None:
 
 
 def write_certificates() -> None:
-    """Record a limited certificate, a revoked one, and the CA file. The private keys are left out."""
+    """Write this release's certificate fixture: a limited certificate, a revoked one, and the CA file.
+
+    The private keys are left out.
+    """
     commands = [
         ["--worker", "mailer", "--only", "cart", "job:Charge"],
         ["--client", "stolen"],

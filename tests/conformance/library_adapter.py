@@ -20,7 +20,7 @@ type Json = dict[str, Any]
 
 
 class Server:
-    """Raft as in Figure 2 of the paper. Each record holds the whole persistent state."""
+    """A Raft server as in Figure 2 of the paper. Each write to its disk holds the whole persistent state."""
 
     def __init__(self, number: int, size: int, voters: list[int], records: list[Any]) -> None:
         self.number = number
@@ -93,7 +93,10 @@ class Server:
         self.on_vote(self.number)
 
     def read(self, read_id: int) -> None:
-        """Begin a read as in §6.4 of the thesis, or drop it."""
+        """Begin a linearizable read by asking the peers to confirm this leader (thesis §6.4).
+
+        The read is dropped unless this server leads and has applied an entry of its term.
+        """
         if self.role != "leader" or self.term_at(self.applied) != self.term:
             return
         self.reads[read_id] = set()
@@ -109,9 +112,7 @@ class Server:
                 self.effects.append({"read": read_id})
 
     def change(self, voters: list[int]) -> None:
-        """Ignore a membership change, or adopt `voters` without replication if the bug "changes-at-once" is
-        enabled.
-        """
+        """Ignore a membership change. With the bug "changes-at-once", adopt `voters` immediately instead."""
         if "changes-at-once" in VARIATIONS:
             self.voters = set(voters)
 

@@ -46,13 +46,13 @@ CASES_THAT_ETCD_FAILS = [
 
 
 def verdicts(outcome: Outcome) -> dict[str, str]:
-    """Return the verdict on each safety property that a case's outcome tested, by property name."""
+    """Return the result, such as "FAIL", of each Raft safety property that `outcome` tested, by name."""
     found = assess(load(), [outcome])
     return {each.subject.name: each.verdict for each in found if each.verdict != NOT_TESTED}
 
 
 def deviating_rules(outcome: Outcome) -> list[str]:
-    """Return the rules that the summary lists under Deviations."""
+    """Return the rules that `outcome` broke in ways that Raft allows, which reports list under Deviations."""
     return [rule for deviation in find_deviations([outcome]) for rule in deviation.rules]
 
 
@@ -98,7 +98,11 @@ def test_all_reports_list_deviations(tmp_path: Path) -> None:
 
 
 def test_heartbeat_that_announces_a_lower_commit_index_is_a_deviation(tmp_path: Path) -> None:
-    """[COMMIT-10] The heartbeats of etcd announce no more than their receiver has acknowledged."""
+    """[COMMIT-10] A heartbeat that lowers the commit index is reported as a deviation, and not as unsafe.
+
+    The heartbeats of etcd do so, as they announce no more than their receiver has acknowledged. Announcing the
+    commit of an entry that no majority has still fails state machine safety.
+    """
     script = formed()
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n3", 1, (1, 1), [], commit=2)
@@ -173,7 +177,10 @@ def test_timeout_is_no_proof_of_unsafety(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.extended
 @pytest.mark.processes
 def test_voter_that_follows_figure_2_only_deviates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[VOTE-5] Figure 2 lets a follower grant its first vote of a term although it knows the leader."""
+    """[VOTE-5] A follower that grants its first vote of a term although it knows the leader fails case E-36.
+
+    That is reported as a deviation and breaks no safety property, because Figure 2 of the Raft paper allows it.
+    """
     ignore_lag(monkeypatch)
     node = shutil.copytree(ROOT / "conformance" / "minimal", tmp_path / "node")
     source = (node / "raft.py").read_text(encoding="utf-8")

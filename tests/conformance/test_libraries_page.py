@@ -1,4 +1,4 @@
-"""The page "Test your Raft library", from which people write their adapters."""
+"""Checks the example on the page "Test your Raft library", from which people write their adapters."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def test_library_that_applies_one_entry_per_tick_is_not_stuck(tmp_path: Path) ->
 
 @pytest.mark.extended
 def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) -> None:
-    """[LIBRARY-7]."""
+    """[LIBRARY-7] A library that drops every proposal is reported as breaking liveness, but not safety."""
     failure = explore(tmp_path, toy("drops-commands"), trials=1)
     assert broken_property(failure) == properties.LIVENESS
     assert failure is not None
@@ -109,7 +109,10 @@ def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) ->
 
 @pytest.mark.extended
 def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_path: Path) -> None:
-    """[LIBRARY-4] The same schedule reaches its target with a correct library, which passes."""
+    """[LIBRARY-4] The `stale_acknowledgment` schedule catches a leader that counts an old term's replies.
+
+    A correct library passes it, although the delayed acknowledgment reaches its leader in every trial.
+    """
     failure = explore(tmp_path, toy("counts-old-acknowledgments"), 5, stale_acknowledgment, size=5)
     assert broken_property(failure) == properties.LEADER_COMPLETENESS
     with closing(Search(toy(), tmp_path)) as correct:
@@ -122,7 +125,10 @@ def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_pa
 def test_adapter_gets_only_the_optional_requests_that_it_supports(
     options: tuple[str, ...], tmp_path: Path
 ) -> None:
-    """[LIBRARY-8] [LIBRARY-9] The toy adapter exits on any request or field that it did not ask for."""
+    """[LIBRARY-8] [LIBRARY-9] The suite sends reads and membership changes only if the adapter supports them.
+
+    The toy adapter exits on any request or field that it did not ask for.
+    """
     with closing(Search(toy(*options), tmp_path)) as correct:
         assert correct.run(leader_churn, 3, 20, Random(1)) is None
         assert bool(correct.statistics.answered_reads) == bool(options)
@@ -137,7 +143,10 @@ def test_adapter_gets_only_the_optional_requests_that_it_supports(
 def test_bug_in_an_optional_operation_is_reported_under_its_rule(
     option: str, bug: str, rule: str, tmp_path: Path
 ) -> None:
-    """[LIBRARY-8] [LIBRARY-9] The saved plan repeats the failure."""
+    """[LIBRARY-8] [LIBRARY-9] A bug in reads or membership changes is reported as unsafe, citing that rule.
+
+    Replaying the saved steps reproduces the same failure.
+    """
     with closing(Search(toy(option, bug), tmp_path)) as trial_runner:
         failure = trial_runner.run(leader_churn, 3, 200, Random(1))
         assert failure is not None
@@ -149,7 +158,10 @@ def test_bug_in_an_optional_operation_is_reported_under_its_rule(
 
 
 def test_read_must_see_what_a_leader_applied_or_a_read_saw_before_it_began() -> None:
-    """[LIBRARY-8] A command that only a follower has applied is not yet visible to any client."""
+    """[LIBRARY-8] A read is a violation if it misses a command that another read saw before it began.
+
+    A concurrent read may miss it: a command that only a follower has applied is not yet visible to any client.
+    """
     ahead, behind = Node(1), Node(2)
     checker = Checker([ahead, behind])
     checker.check_apply(ahead, Apply(1, "c1"))
@@ -267,7 +279,10 @@ def test_failure_is_shrunk_drawn_and_replayed(tmp_path: Path) -> None:
 def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
     mistake: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[LIBRARY-1]."""
+    """[LIBRARY-1] An adapter that exits, hangs or replies badly causes a harness error, and breaks no rule.
+
+    The outcome shows the last request and the adapter's standard error.
+    """
     if mistake == "hangs":
         monkeypatch.setattr(adapter, "REPLY_SECONDS", 2.0)
     settings = replace(settings_for(toy(mistake), tmp_path), trials=2, scale=1.0)
@@ -290,7 +305,7 @@ def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
     ],
 )
 def test_summary_passes_reads_only_if_the_library_answered_some(outcome: Outcome, verdict: str) -> None:
-    """[LIBRARY-8]."""
+    """[LIBRARY-8] The summary shows linearizable reads as "not tested" if the library answered no read."""
     output = io.StringIO()
     console.Console(load(), 1, verbose=False, stream=output).end([outcome], 0.0, "", [])
     assert f"linearizable reads    {verdict}" in output.getvalue()
@@ -323,7 +338,7 @@ def test_last_failed_reruns_the_failures_with_their_seed_until_they_pass(tmp_pat
 
 
 def test_adapter_that_fails_before_its_greeting_shows_its_stderr(tmp_path: Path) -> None:
-    """[LIBRARY-1]."""
+    """[LIBRARY-1] If an adapter exits before its first line, the error has its exit status and stderr."""
     with pytest.raises(AdapterError, match="exited with status 1 before its greeting") as caught:
         explore(tmp_path, [sys.executable, "-ISc", "raise SystemExit('no such library')"], trials=1)
     assert caught.value.details == ["stderr: no such library"]
@@ -350,7 +365,7 @@ def test_adapter_that_fails_before_its_greeting_shows_its_stderr(tmp_path: Path)
 def test_invalid_reply_is_rejected_before_it_can_look_like_a_violation(
     change: dict[str, object], problem: str
 ) -> None:
-    """[LIBRARY-1]."""
+    """[LIBRARY-1] `parse_reply` rejects an adapter's malformed or self-contradictory reply, and says why."""
     valid: dict[str, object] = {
         "effects": [],
         "term": 1,
@@ -366,14 +381,17 @@ def test_invalid_reply_is_rejected_before_it_can_look_like_a_violation(
 
 @pytest.mark.parametrize("line", [b"[]", b"{}", b'{"name": "x", "compact": 1}', b"\xff"])
 def test_invalid_greeting_is_rejected(line: bytes) -> None:
-    """[LIBRARY-1]."""
+    """[LIBRARY-1] An adapter's first line must be a JSON object with a name and boolean options."""
     with pytest.raises(InvalidLine):
         parse_greeting(line)
 
 
 @pytest.mark.parametrize("log", [(Entry(1, ""), Entry(3, "c2")), (Entry(2, ""), Entry(3, "c1"))])
 def test_logs_that_share_an_entry_must_agree_on_its_command_and_predecessor(log: tuple[Entry, ...]) -> None:
-    """[LIBRARY-3]."""
+    """[LIBRARY-3] Entries with the same index and term break log matching if their commands differ.
+
+    They also break it if the entries before them have different terms.
+    """
     nodes = [Node(1, Status(log=(Entry(1, ""), Entry(3, "c1")))), Node(2, Status(log=log))]
     checker = Checker(nodes)
     checker.check_status(nodes[0])
@@ -383,7 +401,10 @@ def test_logs_that_share_an_entry_must_agree_on_its_command_and_predecessor(log:
 
 
 def test_command_is_applied_again_only_after_an_older_snapshot_is_restored() -> None:
-    """[LIBRARY-5]."""
+    """[LIBRARY-5] The checker lets a node apply an entry twice only after it restores an older snapshot.
+
+    It also rejects a restored snapshot that lacks an earlier command.
+    """
     node = Node(1)
     checker = Checker([node])
     checker.check_apply(node, Apply(1, "c1"))

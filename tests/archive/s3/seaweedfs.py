@@ -22,7 +22,7 @@ SERVICES: Final = ("master", "volume", "filer", "s3")
 
 
 def find_program() -> str:
-    """Return the path of `weed`, which is named in CASTY_WEED or found on the PATH."""
+    """Return the path of SeaweedFS's program `weed`, which is named in CASTY_WEED or found on the PATH."""
     program = shutil.which(os.environ.get("CASTY_WEED", "weed"))
     if program is None:
         raise FileNotFoundError("SeaweedFS is not installed; run `.ci/full s3`, or put `weed` on the PATH")
@@ -37,7 +37,10 @@ def find_free_ports(count: int) -> list[int]:
 
 
 class SeaweedFS:
-    """An S3 server with one bucket, a writer and a reader. It keeps its data and ports when it is restarted."""
+    """A local S3 server with one bucket and two accounts, one of them read-only.
+
+    It keeps its data and ports when it is restarted.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -106,7 +106,10 @@ async def restore_balance(url: str, directory: Path, *options: str) -> int:
 async def test_restore_to_a_time_and_to_the_end(
     url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The archive continues across a restart, and a graceful shutdown loses nothing."""
+    """A restore from S3 gives the balance at the `--until` time, or the final balance without that option.
+
+    The archive spans a restart of the node, and includes the last writes before a graceful shutdown.
+    """
     history: list[tuple[int, float]] = []
     async with casty.embedded(tmp_path / "data", setup_bank, archive=url) as system:
         await wait_until(lambda: "began the chain" in caplog.text)
@@ -127,7 +130,7 @@ async def test_restore_to_a_time_and_to_the_end(
 async def test_outage_is_reported_and_archiving_resumes(
     url: str, seaweedfs: SeaweedFS, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Writes succeed while the server is down, and reach the archive once it is back."""
+    """While the S3 server is down, writes succeed and the status shows an error. They are archived later."""
     async with casty.embedded(tmp_path / "data", setup_bank, archive=url, port=0) as system:
         await wait_until(lambda: "began the chain" in caplog.text)
         await deposit(system, 1)

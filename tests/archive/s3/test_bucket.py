@@ -1,4 +1,4 @@
-"""The contract of `Bucket`, against a real S3 server."""
+"""Runs the tests that every `Bucket` (an archive's storage backend) must pass against a real S3 server."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ def test_failed_upload_leaves_no_parts_on_the_server(url: str, seaweedfs: Seawee
 
 
 def test_folder_with_more_objects_than_one_response_holds(url: str) -> None:
-    """S3 lists or deletes at most 1,000 objects in one request, and a day's chain has several times as many."""
+    """A folder with 1,010 objects is listed and deleted completely.
+
+    S3 lists or deletes at most 1,000 objects in one request, and a day's log can have several times as many.
+    """
     bucket = open_bucket(url)
     names = [f"log-{number:04}" for number in range(1010)]
     with ThreadPoolExecutor(4) as pool:
