@@ -1,4 +1,4 @@
-"""The commands and `check_backup` read the archive that an embedded node has written."""
+"""Restore, export and `check_backup` read an archive in little memory, and refuse damaged or forged data."""
 
 from __future__ import annotations
 

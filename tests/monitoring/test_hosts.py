@@ -160,7 +160,7 @@ def test_a_type_that_a_member_declares_without_getting_a_lease_is_unhosted() -> 
 
 
 def maps(keys: list[str], values: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
-    """Generate maps that mostly have the expected keys and values, with invalid ones mixed in."""
+    """Generate a dict that mixes the given keys and values with junk, or a list or scalar in its place."""
     junk = st.sampled_from([None, True, -1, 2**70, float("nan"), "\x1b[2J", "", b"x", "x" * 10_000])
     entries = st.dictionaries(st.sampled_from(keys) | junk, values | junk, max_size=4)
     return st.one_of(entries, entries.map(list), junk)

@@ -97,16 +97,18 @@ def unknown_keys(file: str, content: Mapping[str, object], names: Mapping[str, s
 
 
 def check(unknown: Sequence[UnknownName], read: Collection[str], given: Collection[str]) -> list[str]:
-    """Return a warning for each unknown setting name, or raise an error if ignoring one would be dangerous.
+    """Return the warnings about unknown setting names, or raise an error if ignoring one is dangerous.
+
+    Each misspelling of a setting in `read` gets a warning, and the names that resemble no setting share one.
 
     Args:
         unknown: The unknown names in the environment and the configuration file.
-        read: The settings that the command uses. A misspelling of any other setting is never an error.
+        read: The settings that the command uses. A misspelling of any other setting is ignored.
         given: The settings that have a value.
 
     Raises:
         ValueError: A name looks like a misspelling of an archive, data directory or TLS setting that has no
-            value.
+            value, unless its own value would only turn that feature off.
     """
     warnings: list[str] = []
     for name in unknown:

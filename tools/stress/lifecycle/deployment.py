@@ -52,7 +52,7 @@ class Deployment:
         return [str(self.folder / "tls" / name) for name in (f"{identity}.pem", f"{identity}.key", "ca.pem")]
 
     def variables(self, identity: str) -> dict[str, str]:
-        """Return the environment in which a command reaches production with the given certificate."""
+        """Return the `CASTY_*` variables that connect a command to the main cluster, as the TLS `identity`."""
         cert, key, ca = self.tls_files(identity)
         return {
             "CASTY_SEEDS": ",".join(self.seeds),
