@@ -150,6 +150,7 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
     ("line", "error"),
     [
         ("staus", "casty: unknown command 'staus'; did you mean 'status'?"),
+        ("certs", "casty: unknown command 'certs'; did you mean 'certificates'?"),
         ("fly", "casty: unknown command 'fly'; see `casty --help`"),
         ("--verison", "casty: unknown option '--verison'; did you mean '--version'?"),
         ("actors lsit", "casty actors: unknown command 'lsit'; did you mean 'list'?"),
