@@ -333,7 +333,7 @@ def test_last_failed_reruns_the_failures_with_their_seed_until_they_pass(tmp_pat
     assert "1 case, 1 worker, seed 5eed" in run(toy(), "--last-failed", "B-02").out
     assert run(toy("ordered"), "--last-failed").status == 0
     assert [*json.loads((tmp_path / "results.json").read_text())["cases"]] == ["B-01"]
-    assert "<dt>declares</dt><dd>ordered</dd>" in (tmp_path / "report.html").read_text()
+    assert re.search(r"<dt>declares</dt>\s*<dd>ordered</dd>", (tmp_path / "report.html").read_text())
     assert "no case failed" in run(toy(), "--last-failed").err
 
 
