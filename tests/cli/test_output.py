@@ -198,7 +198,7 @@ def help_texts(*command: str) -> Iterator[str]:
     """Yield the help of a command and of all its subcommands."""
     with redirect_stdout(Stream()) as terminal, pytest.raises(SystemExit):
         parse([*command, "--help"])
-    text = terminal.text()
+    text = CONTROL_SEQUENCE.sub("", terminal.text())  # argparse uses color since Python 3.14
     yield text
     indent = "    " if command else "  "
     for name in re.findall(rf"(?m)^{indent}([a-z][a-z-]+)  ", text):
