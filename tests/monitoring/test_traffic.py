@@ -63,6 +63,7 @@ async def test_a_follower_counts_the_traffic_of_members_and_hosts_that_have_no_h
                 await follower.ref("it/ann", scripts.Scripted).ask(message)
         await enqueue(follower, 1, Ship(), Ship())
         await other.shutdown()
+        await asyncio.sleep(1)  # The follower counts the jobs in its own store, once it has applied them.
         traffic = await traffic_at(follower)
 
         nodes = traffic["nodes"]
