@@ -177,7 +177,7 @@ if sys.platform != "win32":
             return False
         return False
 
-else:
+else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
     import ctypes
     import msvcrt
     import struct

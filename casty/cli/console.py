@@ -140,7 +140,7 @@ if sys.platform != "win32":
         readable, _, _ = select.select([descriptor], [], [], timeout)
         return bool(readable)
 
-else:
+else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
     import ctypes
     import io
     import msvcrt

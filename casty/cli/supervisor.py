@@ -134,7 +134,7 @@ if sys.platform != "win32":
                     _send(pid, signal.SIGTERM)
                     _send(pid, signal.SIGCONT)
 
-else:
+else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
     import queue
     import threading
     from ctypes.wintypes import DWORD, HANDLE
