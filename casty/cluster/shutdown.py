@@ -26,7 +26,7 @@ logger = logger_of(__name__)
 class Cutoff(IntEnum):
     """The deadline of each step of a graceful shutdown, in seconds after `shutdown_timeout` has passed.
 
-    Time that is spent waiting for the archive does not count.
+    Time that is spent waiting for the continuous backup to upload does not count.
     """
 
     DISTRIBUTED_HANDLERS = 0
@@ -45,14 +45,17 @@ PONG_SECONDS: Final = 1.0
 """How long a host that has handed over its shards waits for the calls that are still on their way to it."""
 
 POLL_SECONDS: Final = 0.02
-"""How often the last host checks whether its jobs and actors have finished their work."""
+"""How often the last node that runs distributed actors checks whether its jobs and other actors are idle."""
 
 
 class Deadline:
     """Tracks how much time is left for each step of one graceful shutdown."""
 
     def __init__(self, shutdown_timeout: float | None, job_seconds: float) -> None:
-        """Start timing a shutdown. `job_seconds` is the longest `stop_timeout` of the node's workers."""
+        """Start timing a shutdown. `job_seconds` is the longest `stop_timeout` of the node's job workers.
+
+        If that is more than half of `shutdown_timeout`, all deadlines are postponed by the difference.
+        """
         self._clock = asyncio.get_running_loop().time
         self._timeout = math.inf if shutdown_timeout is None else shutdown_timeout
         # Without a timeout, a host that is never idle must still close its shards at some point.
@@ -121,7 +124,10 @@ class Shutdown:
                 stack.push_async_callback(step)
 
     async def _refuse_new_work(self) -> None:
-        """Report "not ready", send reading clients elsewhere, and take no more jobs or shards."""
+        """Mark the node as not ready, send clients' reads elsewhere, and take on no more work.
+
+        The job workers begin to stop, and the node accepts no more shards of distributed actors.
+        """
         parts = self._parts
         parts.probe.is_shutting_down = True
         parts.mesh.clients.announce()
@@ -131,9 +137,10 @@ class Shutdown:
             self._stopping_workers = asyncio.create_task(parts.workers.stop())
 
     async def _wait_for_local_callers(self) -> None:
-        """Keep distributed actors running while this node's jobs and ordinary actors may still call them.
+        """Delay stopping the distributed actors while this node's jobs and ordinary actors are still busy.
 
-        This applies only if no other host would take them over.
+        Those may yet call them. The wait applies only if no other node would take the distributed actors over,
+        and ends at `Deadline.close_shards_at`.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(self._deadline.close_shards_at):
@@ -148,9 +155,9 @@ class Shutdown:
         return any(cell.is_busy and not cell.ref.address.startswith("$") for cell in self._registry.cells())
 
     async def _hand_over_shards(self) -> None:
-        """Stop this node's distributed actors so that other hosts can take over, and then forbid new actors.
+        """Stop this node's distributed actors so that other nodes can run them, and then forbid new actors.
 
-        This step comes early, because their `on_stop` may need `spawn`, ordinary actors, peers and the log.
+        This step comes early, because their `on_stop` may need to spawn and call actors, or to save state.
         """
         deadline = self._deadline
         try:
@@ -163,11 +170,11 @@ class Shutdown:
             self._registry.is_closed = True
 
     async def _notify_peers(self) -> None:
-        """Announce the shutdown to the peers (spec PEER-17).
+        """Tell the connected nodes that this node is shutting down (spec PEER-17).
 
-        A host of distributed actors then waits until each peer has answered a ping, after which no more calls
-        from that peer are in flight. This lets it refuse those calls, so that they can be retried elsewhere. A
-        call that met a closed connection would have an unknown outcome.
+        If it hosts distributed actors, it then waits up to `PONG_SECONDS` for each node to answer a ping. Calls
+        that were in flight have arrived by then, and are refused, so that they can be retried elsewhere. A call
+        that met a closed connection would have an unknown outcome.
         """
         parts = self._parts
         parts.cluster_events.leave()
@@ -186,7 +193,7 @@ class Shutdown:
             await self._quorum.wait_for_hosts()
 
     async def _transfer_leadership(self) -> None:
-        """If this node leads, bring the archive up to date and make another member the leader.
+        """If this node leads, upload any backup that is due, and make another member the leader.
 
         This happens while the ordinary actors can still answer the messages that are on their way.
         """
@@ -201,9 +208,10 @@ class Shutdown:
             await self._registry.abort_all()
 
     async def _wait_for_messages_in_flight(self) -> None:
-        """Wait until this node's sends are confirmed, its leases released and its relayed calls answered.
+        """Wait, until this step's deadline at most, for the node's outstanding network requests to finish.
 
-        The wait ends early at this step's deadline.
+        These are the messages that it has sent, the release of its leases, and the calls that it is forwarding
+        from clients to distributed actors.
         """
         if self._parts.node.is_started:
             async with self._deadline.limit(Cutoff.MESSAGES_IN_FLIGHT):
@@ -211,7 +219,7 @@ class Shutdown:
                 await self._parts.relay.drain(self._deadline.seconds_until(Cutoff.MESSAGES_IN_FLIGHT))
 
     async def _disconnect(self) -> None:
-        """Archive what the actors have saved, and close the connections and the storage."""
+        """Bring the continuous backup up to date, if there is one, and close the connections and storage."""
         if self._parts.node.is_started:
             try:
                 await self._complete_archive()

@@ -27,9 +27,9 @@ def class_label(kind: type) -> str:
 
 
 def class_statistics(registry: Registry, stored: Mapping[type, int]) -> dict[str, dict[str, float]]:
-    """Return the numbers of actors, messages and failures of each application actor class, by its label.
+    """Return the `CLASS_FIELDS` statistics of each application actor class, keyed by `module.ClassName`.
 
-    This visits every actor in memory. `stored` counts the replicated actors, which are not visited.
+    This visits every actor in memory. Replicated actors are not visited: `stored` gives their number by class.
     """
     assert registry.meter is not None, "`measure` was called"
     cells = registry.cells()
@@ -56,9 +56,10 @@ def class_statistics(registry: Registry, stored: Mapping[type, int]) -> dict[str
 
 
 def read_traffic(host: RaftHost, stored: Mapping[type, int]) -> dict[str, Any]:
-    """Return this node's counts of messages, failures and commits, in the format of MONITOR-1.
+    """Return this node's counts of messages, failures and commits as a monitoring reply (spec MONITOR-1).
 
-    The first call turns counting on.
+    It includes statistics for the `CLASSES_MAX` busiest actor classes. `stored` is the number of replicated
+    actors of each class. The first call turns counting on.
     """
     node = host.node
     node.registry.measure()

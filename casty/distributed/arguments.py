@@ -46,10 +46,11 @@ def check_address(address: str) -> None:
 
 
 def class_of(factory: object) -> Any:
-    """Return the class that a factory passed to `distribute` creates, with its type arguments if it has any.
+    """Return the actor class that `factory`, an argument of `distribute`, creates, with any type arguments.
 
     Raises:
-        TypeError: The factory is not an actor class or a `partial` of one, or does not take a key and a lease.
+        TypeError: `factory` is not an actor class or a `partial` of one, or the constructor does not take
+            the two arguments `key` and `lease`.
     """
     kind: Any = factory
     arguments: tuple[object, ...] = ()

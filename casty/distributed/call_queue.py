@@ -1,8 +1,9 @@
-"""Keeps a node's calls to a shard in order while the shard moves between hosts (ACTOR-111). Does no I/O.
+"""Keeps a node's calls to distributed actors in order while they move to another node (ACTOR-111). No I/O.
 
-Once a host has closed a shard, it refuses every later call. The refused calls are therefore the last ones that
-were sent, and resending them to the new host in their original order preserves the order for every actor. This
-requires knowing all of them, so a paused queue does not resume while any call is in flight.
+Actors move in groups, called shards. Once a node has begun to give up a shard, it refuses every later call to
+it. The refused calls are therefore the last ones that were sent, and resending them to the new owner in their
+original order preserves the order for every actor. This requires knowing all of them, so a paused queue does
+not resume while any call is in flight.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ class Route(NamedTuple):
 
 
 class ShardCallQueue[W]:
-    """One node's waiting and in-flight calls to one shard.
+    """One node's waiting and in-flight calls to one shard, a group of distributed actors that move together.
 
-    The queue is paused until the shard's owner has been found. `W` is the type of the object, such as a future,
-    through which a waiting call is woken.
+    The queue is paused until the node that runs the shard has been found. `W` is the type of the object, such
+    as a future, through which a waiting call is woken.
     """
 
     __slots__ = ("_waiting", "in_flight", "route")
@@ -51,9 +52,9 @@ class ShardCallQueue[W]:
         return self.route
 
     def resume(self, route: Route) -> None:
-        """Unpause the queue by setting its route, once the owner has confirmed that the shard is open.
+        """Unpause the queue, so that calls go to `route`. This wakes no waiting call.
 
-        This wakes no waiting call.
+        Call this once the node at `route` has confirmed that it accepts calls for the shard.
         """
         self.route = route
 

@@ -1,7 +1,7 @@
-"""The host's side of a relayed call: decodes a client's message, and encodes the outcome (spec SHARD-8).
+"""Decodes a client's message on the node that runs its distributed actor, and encodes the result (SHARD-8).
 
-The call arrives from a member, but its contents come from a client. They are decoded with the restrictions for
-clients (spec CLIENT-7), and must not be `Internal` (spec MSG-15).
+A member forwards the call, but its contents come from a client. They are therefore decoded with the
+restrictions for clients (spec CLIENT-7), and must not be `Internal` (spec MSG-15).
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ logger = logger_of(__name__)
 def deliver_client_call(
     node: Node, address: str, call: Call, asker: Asker, deliver: Callable[[Call, Asker], None]
 ) -> None:
-    """Turn a client's call into an ordinary one, and pass it to `deliver` with the client's context variables.
+    """Decode a client's call to a distributed actor, and pass it to `deliver` as an ordinary ask or send.
 
-    If a client may not send the message, answer `asker` with the reason instead.
+    `deliver` runs with the client's context variables. If the message cannot be decoded, or a client may not
+    send it, answer `asker` with the error instead.
     """
     message_name, data, context = cast("tuple[str, bytes, bytes | None]", call.message)
     client = _ClientAsker(node, address, message_name, asker)

@@ -37,7 +37,7 @@ POLL_SECONDS: Final = 0.02
 
 
 class LeasedShards:
-    """Opens, closes and releases a host's shards as the shard table changes, for the life of one lease."""
+    """Starts and stops the shards (groups of distributed actors) assigned to this node, during one lease."""
 
     def __init__(
         self, node: Node, client: TableClient, copy: TableCopy, hosted: HostedType, lease: Lease
@@ -80,11 +80,11 @@ class LeasedShards:
         return False
 
     def on_table_changed(self) -> None:
-        """Wake `serve`, so that it opens and closes shards according to the new table."""
+        """Wake the `serve` loop, because the assignment of shards to nodes may have changed."""
         self._changed.set()
 
     def announce_leave(self) -> None:
-        """Tell the table to assign no more shards to this host. The current ones stay open until `leave`."""
+        """Ask the cluster to assign no more shards to this node. It serves its current ones until `leave`."""
         if self._has_announced_leave:
             return
         self._has_announced_leave = True
@@ -93,7 +93,7 @@ class LeasedShards:
         self._node.create_task(self._client.update(self._hosted.name, announcement), eager=True)
 
     def leave(self, timeout: float | None) -> None:
-        """Begin to hand over every shard. `serve` returns when that is done.
+        """Begin to stop every shard's actors, so that other nodes can take over. `serve` returns when done.
 
         `timeout` is the number of seconds after which the caller will call `cancel_handlers`, if any.
         """
@@ -106,15 +106,18 @@ class LeasedShards:
                 self._start_task(self._time_handlers(shard, tasks))
 
     async def _time_handlers(self, shard: Shard, tasks: list[asyncio.Task[Any]]) -> None:
-        """Set `shard.has_short_handlers` to whether its running handlers finish in `SHORT_HANDLER_SECONDS`.
+        """Set `shard.has_short_handlers` to whether `tasks`, its running handlers, all finish quickly.
 
-        Closing a shard with short handlers causes no long pause for its callers.
+        The limit is `SHORT_HANDLER_SECONDS`. Such a shard can move without a long pause for its callers.
         """
         _, still_running = await asyncio.wait(tasks, timeout=SHORT_HANDLER_SECONDS)
         shard.has_short_handlers = not still_running
 
     async def cancel_handlers(self) -> None:
-        """Stop all actors of a leaving host now. The lease is still renewed, so their `on_stop` can save."""
+        """Cancel the handlers of all actors during a shutdown, and release each shard once its actors stop.
+
+        The node's lease is still renewed, so the actors' `on_stop` hooks can save their state.
+        """
         for number, shard in list(self.shards.items()):
             was_open = shard.is_open
             has_actors = shard.actor_count > 0
@@ -130,7 +133,7 @@ class LeasedShards:
             shard.cancel_hooks()
 
     def abort(self) -> None:
-        """Refuse all further calls, and make `serve` return without waiting for the actors."""
+        """Refuse all further calls, and end the `serve` loop without waiting for the actors to stop."""
         self._is_aborted = True
         self._changed.set()
         for shard in self.shards.values():
@@ -152,7 +155,7 @@ class LeasedShards:
                     await self._changed.wait()
 
     def _open_assigned(self) -> None:
-        """Open the shards that the table has newly assigned to this host."""
+        """Start accepting calls for the shards that the cluster has newly assigned to this node."""
         table = self._copy.table
         if table is None:
             return
@@ -187,7 +190,10 @@ class LeasedShards:
             self._start_task(self._release_when_stopped(number, shard))
 
     async def _release_when_stopped(self, number: int, shard: Shard) -> None:
-        """Wait until the actors of a closed shard have stopped, then report the shard as free."""
+        """Let the actors of a shard that is moving away stop, and then release it for another node to take.
+
+        The actors are cancelled if they stop making progress on their mailboxes.
+        """
         await self._wait_while_draining(shard)
         shard.cancel()
         await shard.emptied.wait()
@@ -202,7 +208,7 @@ class LeasedShards:
             await self._client.update(self._hosted.name, shard_table.encode_release(emptied))
 
     async def _wait_while_draining(self, shard: Shard) -> None:
-        """Wait until a closed shard's actors have stopped, or their queued messages stop decreasing.
+        """Wait until the actors of a shard that is moving away have stopped, or their mailboxes stop shrinking.
 
         Progress is checked every `stop_timeout` seconds.
         """
@@ -220,7 +226,10 @@ class LeasedShards:
         task.add_done_callback(self._tasks.discard)
 
     async def stop_actors(self) -> None:
-        """Cancel the remaining actors, and wait for them for no longer than the lease is certain to last."""
+        """Cancel the remaining actors, and wait for them for no longer than the lease is certain to last.
+
+        Log an error if this cuts off any work, or if any actor is still running afterward.
+        """
         self.abort()
         for task in list(self._tasks):
             task.cancel()  # the end of the lease frees every shard
@@ -247,7 +256,8 @@ class LeasedShards:
     async def _wait_for_hooks(self, deadline: float) -> None:
         """Wait for the cancelled actors to stop, and cancel `on_stop` hooks that take too long.
 
-        The hooks are cancelled each time that half of the time left until `deadline` has passed.
+        A hook may ignore this, so it is cancelled again whenever the time left until `deadline` has halved.
+        Give up after `CANCEL_ROUNDS` attempts.
         """
         for _ in range(CANCEL_ROUNDS):
             seconds_left = deadline - self._node.loop.time()
@@ -267,9 +277,9 @@ class LeasedShards:
         self._losses.clear()
 
     def _closing(self) -> list[Shard]:
-        """Return the closed shards that still have actors."""
+        """Return the shards that no longer accept calls, but whose actors have not all stopped."""
         return [shard for shard in self._occupied() if not shard.is_open]
 
     def _occupied(self) -> list[Shard]:
-        """Return the shards that are open, or still have actors."""
+        """Return the shards that accept calls, or still have actors."""
         return [shard for shard in self.shards.values() if not shard.emptied.is_set()]

@@ -86,7 +86,7 @@ class DistributedRef[M](ActorRef[M]):
 
 
 class TracedDistributedRef[M](DistributedRef[M]):
-    """A `DistributedRef` that wraps each `send` and `ask` in the system's interceptor."""
+    """A `DistributedRef` that runs each `send` and `ask` inside the application's tracing interceptor."""
 
     __slots__ = ()
 

@@ -95,7 +95,7 @@ def name_of(message: object) -> str:
 
 
 def parse_request(value: object) -> RelayRequest | None:
-    """Return the request in a decoded message, or None if the message is not a valid request."""
+    """Convert a decoded array from a client to a `RelayRequest`, or return None if it is invalid."""
     items = _items_of(value)
     if len(items) != len(RelayRequest._fields):
         return None
@@ -110,9 +110,9 @@ def parse_request(value: object) -> RelayRequest | None:
 
 
 def error_outcome(code: str, text: str, effect: Effect = "no") -> Outcome:
-    """Build the response to a client whose relayed call failed.
+    """Build the response to a client whose call to a distributed actor failed.
 
-    `code` is an error code of SHARD-8, and `effect` says whether the message took effect.
+    `code` is an error code of SHARD-8. `effect` says whether the message took effect: "no", "maybe" or "yes".
     """
     return ["error", code, effect, text[:TEXT_MAX]]
 

@@ -30,7 +30,10 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
 
 
 def health_summary(report: Report) -> Iterator[str]:
-    """Yield the lines that say whether the cluster accepts writes, and how many failures it can tolerate."""
+    """Yield the lines that say whether the cluster accepts writes, and how many failures it can tolerate.
+
+    If no members are known, yield the reasons that the nodes give instead.
+    """
     if not report.members:
         # A node on which Raft has stopped has no outlook.
         statuses = [status for status in report.nodes.values() if status]
@@ -46,7 +49,10 @@ def health_summary(report: Report) -> Iterator[str]:
 
 
 def alerts(report: Report, options: str) -> Iterator[Alert]:
-    """Yield the cluster's problems, and notes that need no action. `options` is added to each command."""
+    """Yield the cluster's problems, and notes that need no action.
+
+    `options` holds the connection options, such as `--seeds`, to add to each suggested command.
+    """
     if not report.members:
         return
     others = iter(report.others)
@@ -85,7 +91,10 @@ def _outbox_alerts(report: Report, options: str) -> Iterator[Alert]:
 
 
 def _job_alerts(report: Report, options: str) -> Iterator[Alert]:
-    """Yield one alert for each job class that needs attention."""
+    """Yield one alert for each job class that has no worker, a job that keeps failing, or dead letters.
+
+    During an outage, only dead letters are reported.
+    """
     # No worker can take or finish a job during an outage, so starting one would not help.
     excused = {"unattended": 0, "failing": 0} if report.unavailable_reason else {}
     for name, statistics in report.jobs.items():
@@ -95,7 +104,11 @@ def _job_alerts(report: Report, options: str) -> Iterator[Alert]:
 
 
 def _notes(report: Report) -> Iterator[str]:
-    """Yield notes that need no action, about relayed statuses, background checks and the cluster's time."""
+    """Yield remarks on a cluster's status that need no action.
+
+    They say that a node was reached only through another, that a member is still checking that it can read the
+    stored data, or that the cluster's time is ahead of the clocks.
+    """
     for node_id, via in report.relays.items():
         status = report.nodes.get(node_id)
         if status:
@@ -110,13 +123,13 @@ def _notes(report: Report) -> Iterator[str]:
 
 
 def _active_format(report: Report) -> int:
-    """Return the highest store format that a member reports as active."""
+    """Return the highest version of the storage format that any member reports as being in use."""
     statuses = [report.nodes[node_id] or {} for node_id in report.members]
     return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
 
 
 def archive_summary(archive: ArchiveReport) -> str:
-    """Describe in one line how far the archive is behind. `conclusions` describes its problems."""
+    """Describe in one line how far the continuous backup is behind, or why there is none to restore from."""
     if archive.age is None:
         return "Archive: no leader is writing it."
     if archive.chain is None and archive.needs_take_over:
@@ -127,7 +140,7 @@ def archive_summary(archive: ArchiveReport) -> str:
 
 
 def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[str]:
-    """Describe each problem with the archive, and what to do about it."""
+    """Describe each problem with the cluster's continuous backup, and what to do about it."""
     if leader in archive.errors and archive.needs_take_over:
         yield (
             "The archive needs your decision. Writes continue, but this does not resolve itself.\n"
@@ -177,7 +190,7 @@ def pause_alerts(paused: Mapping[str, str], options: str) -> Iterator[Alert]:
 
 
 def _index_alerts(indexes: Mapping[str, IndexReport], options: str) -> Iterator[Alert]:
-    """Describe each index that is stuck or that the leader lacks, and what to do about it."""
+    """Yield an alert for each index whose build is stuck, or that the leader's code does not declare."""
     for name, index in indexes.items():
         if index.state is BuildState.NEEDS_LEADER:
             yield Alert(

@@ -24,7 +24,7 @@ COUNT_MAX: Final = 2**63 - 1
 
 
 class HostState(StrEnum):
-    """The state of a host, as an operator sees it."""
+    """Whether a node that runs distributed actors is working, shutting down or unreachable."""
 
     OK = "ok"
     LEAVING = "is leaving"

@@ -206,7 +206,10 @@ _UNCHECKED = (
 
 
 def check_progress(check: Mapping[str, Any]) -> str:
-    """Describe the progress of a member's compatibility check, given the field `check` of its status."""
+    """Describe how far a member has got in checking that its code can read the stored data.
+
+    `check` is the field of that name in the member's status.
+    """
     progress = f"It is {check.get('percent', 0)}% done, and has decoded {check['read']:,} records."
     if check.get("is_ready_unchecked") and not check["findings"]:
         return f"{progress}\n  {_UNCHECKED}"

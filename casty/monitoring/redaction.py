@@ -53,7 +53,7 @@ def redact_report(report: Report) -> Report:
 
 
 def redact_health(health: NodeHealth) -> NodeHealth:
-    """Return a copy of `health` without the details of its reason, which follow the first colon."""
+    """Return a copy of `health` whose `reason` is cut at the first colon, as the rest may quote user data."""
     summary, _, _ = health.reason.partition(": ")
     return dataclasses.replace(health, reason=summary)
 

@@ -118,7 +118,7 @@ def index_rows(indexes: Mapping[str, IndexReport]) -> list[tuple[str, ...]]:
 
 
 def archive_rows(archive: ArchiveReport | None) -> list[tuple[str, ...]]:
-    """Return the table of the archive: a header row, then one row if there is an archive."""
+    """Return the status table of the continuous backup: a header row, then one row if there is a backup."""
     header = ("STATE", "BEHIND", "RETENTION", "CHAIN")
     if archive is None:
         return [header]
@@ -133,7 +133,7 @@ def archive_rows(archive: ArchiveReport | None) -> list[tuple[str, ...]]:
 
 
 def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
-    """Return the table of a job class's largest backlogs: a header row, then one row per key."""
+    """Return the table of the keys that have the most waiting jobs of a class: a header, then a row per key."""
     lines = [(printable(each["key"]), _number(each["waiting"]), _number(each["slots"])) for each in backlogs]
     return [("KEY", *BACKLOG_NUMBERS), *lines]
 

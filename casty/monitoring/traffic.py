@@ -57,7 +57,7 @@ async def cluster_traffic(parts: Parts) -> dict[str, Any]:
 
 
 def member_ids(parts: Parts) -> set[str]:
-    """Return the node ids in this member's current configuration."""
+    """Return the node ids of the cluster's members as this node knows them, or an empty set if it does not."""
     configuration = parts.raft_host.cluster.configuration
     if configuration is None:
         return set()

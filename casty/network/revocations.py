@@ -1,4 +1,4 @@
-"""The list of revoked keys in the CA file. Pure.
+"""Reads and writes the lines that revoke TLS keys in the certificate authority (CA) file. Pure.
 
 A line `casty-revoked: HASH COMMENT` revokes the public key with that hash (see `x509.hash_key`). OpenSSL
 ignores text outside PEM blocks, so other programs can still read the file. Unlike an X.509 revocation list, a

@@ -1,11 +1,11 @@
 """Limited certificates: which actor types and job classes a client may use (spec HELLO-18). Pure.
 
 A certificate's *scope* is the list of actor types and job classes in its subject. It only ever narrows what the
-role allows, and whatever it does not list is denied. It is enforced by the member that the client is connected
-to, before that member runs, relays or forwards anything:
+certificate's role allows, and whatever it does not list is denied. It is enforced by the member that the client
+is connected to, before that member runs, relays or forwards anything:
 
-- `handshake` accepts a limited certificate only from a light client, which can send nothing but asks and
-  requests.
+- `handshake` accepts a limited certificate only from a client, not a node, because a client can send nothing
+  but asks and requests.
 - `admission` refuses every ask that `Scope.allows_call` does not name.
 - `distributed.relay` checks the address of each call to a distributed actor.
 - `replicated.protocol.permissions` checks the kind and the address of each request.
@@ -67,9 +67,10 @@ class Scope:
         return any(JOB_PREFIX + name in self.entries for name in (wire_name, qualified_name) if name)
 
     def allows_call(self, actor: str, message: object) -> bool:
-        """Return whether a client with this limited certificate may send `message` to a built-in actor.
+        """Return whether a client with this limited certificate may send `message` directly to `actor`.
 
-        It may only use the relay, list the keys of an allowed actor type, and read the class name collisions.
+        It may only ask built-in actors: to forward a call to a distributed actor, to list the keys of an
+        allowed actor type, or to list the classes that share a name.
         """
         if actor == RELAY:
             return True  # the relay checks the address inside, once it has parsed the request

@@ -184,16 +184,20 @@ class CollisionGossip(MeshObserver):
     # Resolving names.
 
     def groups_for(self, name: str) -> Groups:
-        """Return the known sets of distinct classes that have the same qualified name as the wire name `name`.
+        """Return the known sets of distinct classes that are named like `name`, apart from their modules.
 
-        They include those reported by the sender of the frame that is being decoded.
+        `name` has the form `module:Class`. The sets include those reported by the node whose message is being
+        decoded.
 
-        Raises `UnknownTypeError` if too little is known to tell whether the class has moved.
+        Raises `UnknownTypeError` if too little is known to tell whether the class has moved to another module.
         """
         return self._groups_for(name, self._mesh.sender)
 
     def is_moved_actor_class(self, found: str, expected: type, node_id: NodeId) -> bool:
-        """Return whether `found`, another node's name for an actor class, is `expected` in another module."""
+        """Return whether the actor class that node `node_id` calls `found` is `expected`, in another module.
+
+        Return False if the two names are equal, or if too little is known to tell.
+        """
         wanted = wire_name(expected)
         sender = self._mesh.routes.to(node_id, "actor", MEMBER)
         if found == wanted or sender is None or is_local(expected):

@@ -1,6 +1,7 @@
-"""Tracks the apply and snapshot callbacks that are running, so that warnings and timeouts can name them.
+"""Tracks the running callbacks that apply log entries or handle snapshots, so that warnings can name them.
 
-A callback that blocks the event loop itself is reported by `casty.cluster.loop_watchdog` instead.
+Timeout errors name them too. A callback that blocks the event loop itself is reported by
+`casty.cluster.loop_watchdog` instead.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class _Call:
 
 
 class CallbackMonitor:
-    """Records which callbacks are running and since when. `clock` returns the event loop's time."""
+    """Records which of a replicated log's apply, snapshot and restore callbacks are running, and since when.
+
+    `clock` returns the event loop's time.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -1,8 +1,8 @@
-"""Tracks whether this member is still replaying its log into the store (spec REQUEST-11).
+"""Tracks whether this member is still applying the log entries that it has to catch up on (spec REQUEST-11).
 
 A member that is replaying could not serve calls if it became the leader. A replay begins when the member starts
-or receives a snapshot, and finishes the first time that its store catches up. A member that later falls behind
-under load does not count as replaying, however far it lags.
+or receives a snapshot, and finishes the first time that its state catches up with the log. A member that later
+falls behind under load does not count as replaying, however far it lags.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Logs that actors are paused, and repeats the warning while their work is waiting (ACTOR-90).
+"""Logs a reminder that an operator or a restore has paused replicated actors (ACTOR-90).
 
-A paused cluster serves its clients and passes its health checks. An embedded application may have neither
-metrics nor a port for `casty status`, so its log is the only place where a forgotten pause shows.
+The warning repeats while their timers, sent messages or jobs are waiting. A paused cluster serves its clients
+and passes its health checks. An embedded application may have neither metrics nor a port for `casty status`, so
+its log is the only place where a forgotten pause shows.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Reads the type of each value in an index's entries from the return annotation of its method.
+"""Derives the types of an index's values from the return annotation of the `@casty.index` method.
 
-A *column* is one position in the entries. Its type lets `Entries` reject a value that could never match, and
-return enum members, which an index stores as their values.
+The method returns tuples, called entries, and a *column* is one position in them. Its type lets `Entries`
+reject a value that could never match, and return enum members, which an index stores as their values.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class Index[*V]:
         return _row_check(self.annotated_entry)
 
     def column(self, position: int) -> Column:
-        """Return the annotated type of the values at a position of the entries."""
+        """Return the type that the index method's annotation gives to item `position` of each entry's tuple."""
         if position not in self._columns:
             self._columns[position] = Column(self.annotated_entry, position)
         return self._columns[position]
@@ -239,7 +239,7 @@ class EntrySource(Protocol):
     """The stored entries of an index, as one transaction sees them."""
 
     def definition(self) -> AnyIndex:
-        """Return the index that the entries belong to."""
+        """Return the `Index`, that is, the decorated method, that produced these entries."""
         ...
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
@@ -335,7 +335,7 @@ class Entries[*V]:
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
     def _next_column(self) -> Column:
-        """Return the first column that no `where` has fixed yet, to which the next filter applies."""
+        """Return the annotated type of the entry value that the next `where` or `range` call will compare."""
         return self._source.definition().column(len(self._selection.fixed_values))
 
     def _encode_bound(self, bound: object) -> bytes:
@@ -366,16 +366,16 @@ class Entries[*V]:
     def _require_comparable(
         self, subject: str, prefix: bytes, bound: bytes, kinds: Mapping[bytes, str]
     ) -> None:
-        """Raise TypeError if `bound` is of a kind that no entry has, while some entry has another of `kinds`.
+        """Raise TypeError if no entry has the type of `bound`, but some entry has another type in `kinds`.
 
-        Different kinds of value sort apart, so such a bound would select everything or nothing. Type checkers
+        Values of different types sort apart, so such a bound would select everything or nothing. Type checkers
         cannot always catch the mistake: they accept naive and aware datetimes alike, even as a date.
 
         Args:
             subject: The name of the argument, for the error.
             prefix: The store key prefix of the entries to consider.
-            bound: The encoded value, whose first byte is the tag of its kind.
-            kinds: The names of the kinds to check, such as "a date", by their tags.
+            bound: The encoded value. Its first byte is a tag that identifies its type.
+            kinds: The names of the types to check, such as "a date", by tag. A bound of another type passes.
         """
         tag = bound[:1]
         if tag not in kinds or self._has_entries(prefix + tag):
@@ -409,7 +409,7 @@ class Entries[*V]:
             Up to `limit` rows.
 
         Raises:
-            TypeError: `limit` or `offset` is not an integer, or `after` is larger than any row, or is not
+            TypeError: `limit` or `offset` is not an integer, or `after` is too long for a row, or is not
                 a row of this selection's type, according to the return annotation of the index method.
             ValueError: `limit` or `offset` is negative.
         """

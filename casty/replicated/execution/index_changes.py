@@ -12,7 +12,7 @@ _DELETED: Final = b""
 
 
 class IndexChanges:
-    """Overlays a transaction's index writes on the store, so that its later steps can read them.
+    """Overlays a transaction's index writes on the store, so that the transaction can read them back.
 
     Other writes need no such overlay, because only the actor that made them can read them.
     """
@@ -35,7 +35,7 @@ class IndexChanges:
         self._changes.update({key: value or _DELETED for key, value in changes.items()})
 
     def roll_back(self, savepoint: int) -> None:
-        """Undo the writes of the step numbered `savepoint` and of all later steps."""
+        """Undo the index writes that `add` recorded with a step number of `savepoint` or higher."""
         while self._undo and self._undo[-1][0] >= savepoint:
             _, previous = self._undo.pop()
             self._changes.update(previous)

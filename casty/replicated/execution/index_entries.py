@@ -51,7 +51,7 @@ class _IndexContext:
 
 
 class DeclaredIndex:
-    """An index that this application version declares, and its location in the store."""
+    """An index method of an actor class in the running code, and the keys under which the index is stored."""
 
     def __init__(self, definition: AnyIndex, keys: IndexKeys) -> None:
         # Type checkers would apply `Index.__get__` to a field that is declared in the class body.

@@ -30,8 +30,8 @@ _UNREADABLE = BuildError("this version cannot read its state", _REMEDY)
 class Evaluator:
     """Computes a stored actor's index entries, with protection against index methods that hang or crash.
 
-    The build retries a stuck actor every second. Code that has hung or crashed the process twice is therefore
-    not run again until the actor or the application changes.
+    An index build retries a failed actor every second. A method that has twice hung or crashed the process is
+    therefore not run again until the actor or the application changes.
     """
 
     def __init__(self, executor: Executor, scanner: StoreScanner) -> None:
@@ -51,7 +51,7 @@ class Evaluator:
         return [self._evaluate_alone(view, address, record, each) for each in indexes]
 
     def _input_hash(self, record: bytes) -> int:
-        """Return a hash of the actor's revision and the application version.
+        """Return a hash that changes whenever the stored actor `record` or the application's code does.
 
         An index method that has hung is not called again until this hash changes.
         """
@@ -101,7 +101,7 @@ class Evaluator:
 
 
 def _compute_all(indexes: Sequence[DeclaredIndex], invocation: Invocation) -> list[EntriesOrError]:
-    """Load the invocation's actor, and return its entries or an error for each of `indexes`."""
+    """Load the actor that `invocation` addresses, and return its entries or an error for each of `indexes`."""
     environment = invocation.environment
     transaction = invocation.transaction
     state = ActorState(invocation, environment.classes[invocation.name])

@@ -1,4 +1,4 @@
-"""Decides which writes create, extend, repair and drop indexes. Pure."""
+"""Computes the store writes that create and drop secondary indexes, and update their entries. Pure."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ class IndexStatus(NamedTuple):
     name: str
     is_unique: bool
     state: Literal["complete", "building", "stuck", "waiting"]
-    """The state "waiting" means that store format 5 is not active."""
+    """The state "waiting" means that the cluster's storage format does not support indexes yet."""
     done: int
     """The number of actors that the index covers."""
     total: int

@@ -9,9 +9,10 @@ from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
 
 
 class Position(NamedTuple):
-    """A job's position in the ready queue or in the backlog of its key. Older positions sort first.
+    """The sort key of a waiting job. Jobs that began to wait earlier sort first.
 
-    Only this class knows the layout. Other code stores and compares `encoded`, but never takes it apart.
+    It orders both the jobs that are ready to run, and those that wait behind others with the same key. Only
+    this class knows the layout. Other code stores and compares `encoded`, but never takes it apart.
     """
 
     encoded: bytes
@@ -21,7 +22,8 @@ class Position(NamedTuple):
     def at(cls, since: int, revision: bytes, tiebreaker: bytes = b"") -> Position:
         """Return the position of a job that starts to wait at `since`, in Unix milliseconds.
 
-        Positions within one millisecond sort by `tiebreaker`, which is a revision, or else by the job's own.
+        `revision`, an increasing number that the store issues, identifies the job. Jobs of the same millisecond
+        sort by it, or by `tiebreaker`, a later such number, if that is given.
         """
         return cls(since.to_bytes(TIME_BYTES) + tiebreaker + revision)
 
@@ -32,7 +34,7 @@ class Position(NamedTuple):
 
     @property
     def revision(self) -> bytes:
-        """The revision that identifies the job."""
+        """The job's id, which is the revision number that the store issued for it."""
         return self.encoded[-REVISION_BYTES:]
 
     @property

@@ -60,14 +60,18 @@ def check_request_kind(sender: Owner, kind: str) -> Response | SerializationErro
 
 
 def may_send_any_message(sender: Owner) -> bool:
-    """Return whether `sender` has an unlimited member certificate, and so always passes `check_message`."""
+    """Return whether `sender`'s certificate has the member role and is not limited to some actor types.
+
+    Such a sender always passes `check_message`.
+    """
     return sender.is_member and sender.scope is None
 
 
 def check_message(sender: Owner, address: str, message: bytes) -> Response | None:
-    """Return the refusal to send if `sender` may not send this message or query, and otherwise None.
+    """Return an error response if `sender`'s certificate forbids this message or query, or else None.
 
-    Only the built-in actors restrict their operations (spec JOB-1, LEASE-1).
+    A limited certificate must cover `address`. In addition, only workers and members may ask a job queue for
+    more than its status, and only members may acquire Casty's own leases (spec JOB-1, LEASE-1).
     """
     if sender.scope is not None and not is_in_scope(sender, address):
         return failure(NOT_PERMITTED, sender.scope.denial(shown(address)))
