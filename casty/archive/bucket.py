@@ -39,7 +39,10 @@ class Bucket(Protocol):
         """Store a small object durably. Raise FileExistsError if the name is taken."""
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a large object under a name that nobody else uses. If `chunks` raises, store nothing."""
+        """Store a large object from its `chunks`, or store nothing if iterating over them raises.
+
+        The caller must choose an unused name, because object storage would overwrite an existing object.
+        """
 
     def read(self, name: str) -> Iterator[bytes]:
         """Yield an object in chunks of bounded size. Raise FileNotFoundError if it does not exist."""
@@ -141,10 +144,11 @@ class Folder:
             root.remove_subdirectory(folder)
 
     def copy_file_owner(self, folder: str, model: str | None) -> None:
-        """If running as root, `chown` a root-owned `folder` and its files to the owner of the folder `model`.
+        """If running as root, `chown` a root-owned `folder` and its files to the user who owns `model`.
 
-        If `model` is None or cannot be opened, use the owner of the archive's directory. Files are private to
-        their creator, so a node could not otherwise read what an operator's command has stored.
+        `model` is another folder of the archive. If it is None or cannot be opened, use the owner of the
+        archive's directory. Files are private to their creator, so a node could not otherwise read what an
+        operator's command has stored.
         """
         is_root = sys.platform != "win32" and os.geteuid() == 0
         if not is_root:

@@ -41,9 +41,10 @@ class BucketCalls:
                 raise TimeoutError(f"a request was not answered in {STALL_SECONDS:g} seconds")
 
     async def upload(self, send: Callable[[Iterator[bytes]], None], chunks: Iterable[bytes]) -> None:
-        """Run the blocking function `send` in a thread, passing it an iterator over `chunks`.
+        """Upload `chunks` by calling the blocking function `send` in a thread, with an iterator over them.
 
-        If this coroutine is cancelled, the iterator raises InterruptedError, which aborts the upload.
+        Raises TimeoutError if the upload stalls, or too many calls are in flight. After a timeout or a
+        cancellation, the iterator raises InterruptedError, which aborts the upload.
         """
         sent = 0
         is_wanted = True

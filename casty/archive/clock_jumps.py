@@ -42,9 +42,10 @@ class ClockReading(NamedTuple):
         return self.cluster_time - self.real_time
 
     def lead_at(self, real_time: int) -> float:
-        """Return how many milliseconds the cluster's clock can still be ahead at `real_time`, at most.
+        """Return the most that the cluster's clock can still be ahead at `real_time`, in milliseconds.
 
-        The difference shrinks as real time catches up, unless the clocks jump again.
+        The difference in this reading shrinks as real time catches up. This assumes that no further jump
+        occurs.
         """
         elapsed = max(0, real_time - self.real_time)
         return max(0.0, self.lead - (1 - AHEAD_RATE) * elapsed)
@@ -65,9 +66,9 @@ def readings_among(names: Iterable[str]) -> list[ClockReading]:
 
 
 class ClockJumpRecorder:
-    """Records in the archive when the cluster's clock is ahead of real time, so that restores can tell.
+    """Records in the archive that the cluster's clock has jumped ahead of real time.
 
-    A reading is stored only if the clock is further ahead than the chain's earlier readings explain.
+    A restore uses these records to refuse a target time at which the timestamps of changes were wrong.
     """
 
     def __init__(self, clock: LogClock, bucket: Bucket, calls: BucketCalls) -> None:
@@ -79,9 +80,10 @@ class ClockJumpRecorder:
         """The last reading that this process has added to `_chain`."""
 
     async def record(self, chain: str) -> None:
-        """Store a clock reading in the backup chain `chain` if the cluster's clock has jumped ahead.
+        """If the cluster's clock has jumped ahead of real time, store both times in the backup folder `chain`.
 
-        Raises OSError if the bucket fails.
+        A jump within `TOLERANCE_MS`, or one that this process has already recorded there, is ignored. Raises
+        OSError if the bucket fails.
         """
         now = self._clock.now()
         reading = ClockReading(now - round(1000 * self._clock.ahead_seconds), now)

@@ -1,9 +1,11 @@
 """Decides whether a clone of this cluster has written to its archive (ACTOR-126). Does no I/O.
 
 A cluster that runs on cloned disks has the same ids as the original, and only its log entries differ. The
-leader therefore compares its log with the *head*: the cluster's newest complete backup chain under the
-archive's current owner. There are several heads only if Casty 0.5 has archived diverged copies of the cluster
-side by side, each under its own label (*lineage*).
+leader therefore compares its log with the end of the *head*: the cluster's newest complete backup and the log
+archived after it. Backups from before the archive last changed owners do not count.
+
+There are several heads only if Casty 0.5 has archived diverged copies of the cluster side by side, each under
+its own label (*lineage*).
 """
 
 from __future__ import annotations
@@ -15,17 +17,21 @@ from casty.archive.decisions import Verdict
 from casty.archive.timelines import Listing, is_forked
 
 type Verdicts = Mapping[Chain, Verdict]
-"""The result of comparing each head with the log."""
+"""Whether each of a cluster's newest backups, with the log archived after it, matches the leader's log."""
 
 
 def has_diverged(listing: Listing, cluster: str, verdicts: Verdicts, expected: Container[Chain]) -> bool:
-    """Return whether the archive holds log entries of a copy of this cluster, which is a conflict.
+    """Return whether a comparison with the leader's log shows that a copy of `cluster` writes to the archive.
 
-    `verdicts` says whether the newest complete backup chains of `cluster` match the leader's log. A mismatch is
-    a conflict. A chain that can no longer be compared is not, or every long outage would need an operator.
+    It does if the archived entries differ. If they can no longer be compared, only a backup that is not in
+    `expected` proves it, or else every long outage would need an operator. The result is always false if Casty
+    0.5 has already archived several copies side by side.
 
-    The exception is a chain that is not in `expected`, which holds the chains that existed when the leader's
-    term began and those that it has written since. Only a copy of the cluster can have begun such a chain.
+    Args:
+        listing: The archive's contents.
+        cluster: The cluster id, in hexadecimal.
+        verdicts: Whether the cluster's newest complete backup and the log after it match the leader's log.
+        expected: The backups that existed when the leader's term began, and those that it has written since.
     """
     if is_forked(listing, cluster):
         return False
@@ -36,9 +42,10 @@ def has_diverged(listing: Listing, cluster: str, verdicts: Verdicts, expected: C
 
 
 def is_stopped_by_conflict(listing: Listing, cluster: str, verdicts: Verdicts) -> bool:
-    """Return whether a leader must stop archiving because of a conflict with a copy of its cluster.
+    """Return whether a leader must stop archiving, because a copy of its cluster is known to write there too.
 
-    Once a conflict is recorded, only a leader whose log matches the newest complete chain may continue.
+    A leader may continue if `verdicts` says that its log matches the newest archived one, or if Casty 0.5 has
+    already archived several copies side by side.
     """
     if is_forked(listing, cluster):
         return False

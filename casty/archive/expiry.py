@@ -27,7 +27,7 @@ class Expiry:
 
     def __init__(self, node: Node, bucket: Bucket, calls: BucketCalls, days: int) -> None:
         self.is_erasing = False
-        """Whether a chain from before the last erasure is among the newest, which only newer ones displace."""
+        """Whether erased data remains in the newest backups, which expire only once newer ones exist."""
         self._bucket = bucket
         self._calls = calls
         self._days = days
@@ -60,10 +60,10 @@ class Expiry:
             await self._remove(folder)
 
     async def kept_chains(self, own: History) -> list[Chain]:
-        """Return the backup chains that retention never deletes, oldest first.
+        """List the archived backups that only an operator can delete, oldest first.
 
-        These are the last chains of earlier owners, and those that other clusters or copies have written beside
-        the current owner's. `own` identifies the caller's chains.
+        These are the last backups of the clusters that used to own the archive, and those that other clusters
+        or copies have written beside the current owner's. `own` identifies the caller's backups.
         """
         listing = await self._calls.run(self._records.list_archive)
         kept = await self._find_kept(listing, listing.chains, await self._find_complete(listing.chains))
@@ -124,7 +124,7 @@ class Expiry:
         return marker.last < clean_index
 
     async def _is_usable(self, chain: Chain) -> bool:
-        """Return whether a chain has a backup, and nothing in its header shows damage (ACTOR-129)."""
+        """Return whether a backup's folder has its backup file, with no damage in the header (ACTOR-129)."""
         if chains.BACKUP not in await self._names(chain):
             self._complete.discard(chain)
             return False

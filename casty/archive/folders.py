@@ -33,9 +33,9 @@ class ChainFolders:
             return None
 
     async def has_damaged_backup(self, chain: Chain) -> bool:
-        """Return whether a chain's backup file is missing, has a damaged header or belongs to another chain.
+        """Return whether a folder's backup file is missing, has a damaged header or belongs in another folder.
 
-        See ACTOR-129. A failure to reach the bucket does not count as damage.
+        If so, also log an error (ACTOR-129). A failure to reach the bucket does not count as damage.
         """
 
         def read_header() -> None:

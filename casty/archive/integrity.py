@@ -22,7 +22,7 @@ from casty.raft.types import Entry, EntryKind, Index
 
 
 class _KnownLog:
-    """The lengths and total size of the log files of one backup that this process has written or read."""
+    """What this process knows about the log files that follow one backup, from writing or reading them."""
 
     def __init__(self) -> None:
         self.lengths: dict[Index, int] = {}
@@ -64,11 +64,12 @@ class ChainChecker:
         return None
 
     async def check(self, position: Position) -> None:
-        """Check that the archived log has no gap between a chain's backup and its end, `position`.
+        """Check that the archived log has no gap between its backup and its end, `position`.
 
         Raises:
-            UnusableStorageError: A segment is missing or damaged.
-            OSError: The bucket cannot be read, which proves no damage.
+            UnusableStorageError: A log file is missing or damaged.
+            FileNotFoundError: The marker that says where the backup ends is missing, or a file just vanished.
+            OSError: The bucket cannot be read, which does not imply damage.
         """
         chain = position.chain
         self._logs = {other: log for other, log in self._logs.items() if other >= chain}

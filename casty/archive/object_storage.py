@@ -191,7 +191,10 @@ class ObjectStorage:
                 self._request("remove", folder, partial(self._store.delete, batch))
 
     def _request[T](self, verb: str, name: str, call: Callable[[], T]) -> T:
-        """Return the result of a call to obstore, and replace its error with one that is safe to log."""
+        """Return the result of `call`, a request to obstore, or raise an OSError that holds no credentials.
+
+        `verb` and `name` are only for the error's message, as in "cannot read URL/NAME".
+        """
         try:
             return call()
         except BaseException as error:

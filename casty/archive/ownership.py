@@ -49,11 +49,11 @@ class Ownership:
         self._url = url
         self._disk = platform.current().disk or Disk()
         self._unrecorded_conflict: Timeline | None = None
-        """The timeline of a conflict whose mark is not stored yet. Compaction may destroy the evidence."""
+        """Set while a clone has been found but not recorded, because compaction may destroy the evidence."""
         self._term: Term | None = None
         """The last term in which this member has compared the archive with its log."""
         self._expected: set[Chain] = set()
-        """The chains in that term's first listing, and those that this member has begun or continued since."""
+        """The backups that existed at the start of `_term`, and those begun or continued here since."""
         self._lineage: str | None = None
         """The lineage that this member last chose."""
 
@@ -72,8 +72,9 @@ class Ownership:
     async def verify(self) -> Listing:
         """List the archive, check that this member may write to it, and return the listing.
 
-        The first call under each owner also records in the archive which data directory this member uses, so
-        that a copy of that directory can be recognized later.
+        This can also write to the archive. It registers the member's data directory, so that a copy of it can
+        be recognized later. If the cluster has been replaced as the owner, it records that the cluster is still
+        running.
 
         Raises:
             NotOwnerError: Another cluster owns the archive, or the data directory is a copy.
@@ -95,10 +96,10 @@ class Ownership:
         return listing
 
     async def require_timeline(self, timeline: Timeline) -> None:
-        """Raise NotOwnerError if this member may not write, or the archive has been taken over meanwhile.
+        """Raise NotOwnerError if this member may not write to the archive, or its ownership has changed.
 
-        `timeline` identifies the owner that the caller last saw. Any later take-over counts, even by this
-        cluster.
+        `timeline` is the period of ownership that the caller last saw. Any reassignment since then counts, even
+        to this cluster.
         """
         listing = await self.verify()
         if listing.current != timeline:
@@ -146,10 +147,11 @@ class Ownership:
             raise self._refusal(_CONFLICT)
 
     async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
-        """Handle a backup chain whose log entries differ from this leader's, and so come from a cloned cluster.
+        """Raise NotOwnerError because the archived log of `chain` differs from this leader's log.
 
-        This records the conflict and raises NotOwnerError. It does nothing if Casty 0.5 has already stored
-        diverged copies of the cluster in the archive, because all of those may keep writing.
+        Only a clone of this cluster can have written it, and that is recorded in the archive first. This does
+        nothing if Casty 0.5 has already archived diverged copies side by side, because all of those may keep
+        writing.
         """
         if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
             await self._report_conflict(listing)
@@ -189,9 +191,10 @@ class Ownership:
             self._unrecorded_conflict = None
 
     def describe_ambiguity(self, listing: Listing) -> str | None:
-        """Return a warning with its remedy if it is unclear whose data the archive holds, or else None.
+        """Return a warning with advice if the archive may mix the data of several clusters, or else None.
 
-        This member may still write in that state, but a restore needs `--chain` and nothing expires.
+        This member may still write in that state, but no backup expires, and a restore must name its backup
+        with `--chain`.
         """
         if not listing.is_ambiguous(listing.current):
             return None

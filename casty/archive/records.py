@@ -110,19 +110,20 @@ class OwnerRecords:
         self._mark(_folder(_CONFLICT, timeline.number), reporter)
 
     def mark_outlived(self, timeline: Timeline, reporter: OwnerId) -> None:
-        """Record in the archive that the owner of `timeline` was still running after it had been replaced.
+        """Record that the cluster that owned the archive during `timeline` kept running after it was replaced.
 
-        The take-over may have been a mistake, so that owner's last backup then never expires.
+        Replacing it may have been a mistake, so its last backup then never expires.
         """
         self._mark(_folder(_OUTLIVED, timeline.number), reporter)
 
     def register_directory(self, listing: Listing, member: OwnerId) -> str:
         """Record in the archive which data directory a member uses, unless that is already recorded.
 
-        A directory is identified by the inode number of its lock file. Each change of owner starts afresh.
+        A directory's id is the inode number of its lock file. When the archive changes owners, all members
+        register anew.
 
         Returns:
-            The recorded id. If it is not `member.directory`, the member runs on a copy.
+            The directory id on record. If it is not `member.directory`, the member runs on a copied directory.
 
         Raises:
             UnusableStorageError: The record is damaged.
@@ -138,7 +139,7 @@ class OwnerRecords:
         return self._directory_ids[key]
 
     def count_members(self, timeline: Timeline) -> int:
-        """Return how many members the archive's owner in `timeline` has had, including any that have left.
+        """Return how many members, past or present, the cluster that owned the archive in `timeline` has had.
 
         Only members that have registered their data directory in the archive are counted.
         """
@@ -148,9 +149,10 @@ class OwnerRecords:
         return len(storage_ids)
 
     def _read_timelines(self, numbers: frozenset[int], listed: Sequence[Chain]) -> tuple[Timeline, ...]:
-        """Read the archive's ownership records, back to the owner of the oldest chain in `listed`.
+        """Read which clusters have owned the archive, and return their periods of ownership, oldest first.
 
-        `numbers` are those of the records that exist. Return one timeline for each owner, oldest first.
+        `numbers` are the sequence numbers of the existing records. Periods that ended before the oldest backup
+        in `listed` are skipped, but the result always begins with period 0, which has no record.
         """
         newest_first: list[Timeline] = []
         for number in sorted(numbers - {0}, reverse=True):
@@ -186,7 +188,7 @@ class OwnerRecords:
             return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
 
     def _find_stored_histories(self, listing: Listing) -> dict[int, frozenset[History]]:
-        """Map the number of each period of ownership to the clusters that stored data in the archive during it.
+        """Return which clusters stored a backup or log entries in each period of ownership, by period number.
 
         Copies of a cluster that Casty 0.5 has labeled count separately. To save requests, this lists as few
         folders as possible.

@@ -21,10 +21,10 @@ _LEASE_RECORDS: Final = actor_key(lease_messages.PREFIX)
 
 
 def is_renewal(entry: Entry) -> bool:
-    """Return whether a log entry is a batch that changes nothing, apart from renewing leases.
+    """Return whether a log entry is a batch of actors' writes that at most renews leases (cluster-wide locks).
 
-    Only a renewal updates a lease's record and nothing else. A grant also stores the last fencing token, and
-    a release or an expiry deletes the record.
+    A renewal is recognized by updating a lease's record and nothing else. Granting a lease also stores the last
+    fencing token, and a release or an expiry deletes the record.
     """
     if not is_batch(entry):
         return False

@@ -19,9 +19,10 @@ from casty.archive.timelines import Listing
 
 
 def may_expire(listing: Listing, current: Chain) -> bool:
-    """Return whether the leader that writes the backup chain `current` may delete expired backups.
+    """Return whether the leader that is adding log entries to the backup `current` may delete expired ones.
 
-    It may not if the archive has since been taken over, or holds data of several clusters or copies of one.
+    It may not if the archive has changed owners since that backup began, or may mix the data of several
+    clusters or copies of one.
     """
     return current in listing.chains_of(listing.current) and not listing.is_ambiguous(listing.current)
 
@@ -50,14 +51,15 @@ def needed_chains(usable: Collection[Chain], now: int, days: int) -> list[Chain]
 def expired_chains(
     listed: Sequence[Chain], complete: Collection[Chain], needed: Sequence[Chain], now: int
 ) -> list[Chain]:
-    """Return the backup chains that have expired, or whose upload was abandoned.
+    """Return the backups that are older than all `needed` ones, or whose upload has been abandoned.
 
-    The caller must still exclude those that `kept_chains` protects.
+    An upload counts as abandoned if it is unfinished after a day, and a later backup is needed. The caller must
+    still exclude the backups that `kept_chains` protects.
 
     Args:
-        listed: The archive's chains, oldest first, up to the one that the leader is writing.
-        complete: The chains in `listed` whose backup file exists, even if it is damaged.
-        needed: The chains that the retention period requires, as returned by `needed_chains`.
+        listed: The archive's backups, oldest first, up to the one that the leader is writing.
+        complete: Those in `listed` whose backup file exists, even if it is damaged.
+        needed: The backups that the retention period requires, as returned by `needed_chains`.
         now: The cluster's time, in Unix milliseconds.
     """
     if not needed:
@@ -124,11 +126,11 @@ def _is_continued(listing: Listing, complete: Sequence[Span], usable: Collection
 
 
 def expired_records(listing: Listing, now: int, days: int) -> list[str]:
-    """Return the folders with the records of former archive owners that can be deleted.
+    """Return the names of the archive's folders that only describe former owners, and can be deleted.
 
-    An owner's records expire once it has no backup chain left, and was replaced before the retention period.
-
-    Removing a record sooner would free its name for a take-over that is still racing for it.
+    The records of a cluster that used to own the archive expire once it has no backup left, and a later owner
+    has a backup that is at least `days` days old. Deleting one sooner would free its name for a cluster that is
+    still trying to claim the archive under it.
     """
     occupied = {listing.timeline_of(chain) for chain in listing.chains}
     if any(timeline.damage is not None for timeline in occupied):

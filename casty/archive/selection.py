@@ -67,9 +67,9 @@ def select(listing: Listing, spans: Sequence[Span], target: Target) -> tuple[Spa
 
 
 def _timeline_at(listing: Listing, spans: Sequence[Span], target: Target) -> Timeline:
-    """Return the period of ownership (timeline) that contains the time or log index in `target`.
+    """Return the archive's period of ownership (timeline) that contains the time or log index in `target`.
 
-    If `target` only names backups, use the newest of them. If it selects nothing, return the current period.
+    If `target` has neither, return the period of the newest backup that it names, or else the current period.
     """
     if target.until is not None:
         begun = [span for span in spans if span.chain.time <= target.until]
@@ -88,7 +88,7 @@ def _require_one_history(listing: Listing, timeline: Timeline, spans: Sequence[S
 
 
 def _ambiguity_of(listing: Listing, timeline: Timeline) -> str:
-    """Explain, for an error message, why it is unclear whose backups `timeline` contains."""
+    """Return the reason, for an error message, why the backups of one period may be from several clusters."""
     if timeline.damage is not None:
         return f"the archive's owner is unknown: {timeline.damage}"
     if listing.has_conflict(timeline):

@@ -66,7 +66,9 @@ class StartupCheck:
             await self._require_empty_archive(self._node.options.node_id or default_node_id)
 
     async def after_open(self) -> None:
-        """Check that the archive allows a new or just restored member to start, before Raft's first step.
+        """Once its storage is open, check that the archive allows a new or just restored member to start.
+
+        Call this before Raft starts. A restored member may start if the archive cannot be read.
 
         Raises:
             UnusableStorageError: The node would form a new single-node cluster, but the archive is not known to
@@ -80,7 +82,10 @@ class StartupCheck:
             await self._require_ownership(raft)
 
     def start(self) -> None:
-        """Forbid a new member to form a cluster until it has seen an empty archive. Call before Raft starts."""
+        """Keep a new member from forming a cluster until a background task has found the archive empty.
+
+        The member can still join an existing cluster. Call this before Raft starts.
+        """
         raft = self._raft()
         if raft.membership_state is MembershipState.FRESH and not self._has_seen_empty_archive:
             self._host.loop.post(FormationAllowed(is_allowed=False))
@@ -92,7 +97,7 @@ class StartupCheck:
 
     @property
     def _is_single_node(self) -> bool:
-        """Whether the node would form a cluster alone. One with seeds may be about to join a cluster."""
+        """Whether the node would form a cluster alone: it expects one member, and knows no node to join."""
         options = self._node.options
         return options.raft.expected_size == 1 and not options.seeds
 

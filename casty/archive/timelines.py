@@ -59,23 +59,23 @@ class Timeline(NamedTuple):
     start_time: int = 0
     """Later than every chain that existed at the take-over, and not later than any chain of this timeline."""
     restored_from: RestorePoint | None = None
-    """Stands in for the owner's data until it has a chain. None unless `casty restore` began the timeline."""
+    """Where `casty restore` got the owner's data, or None. Restores use it until the owner has a backup."""
     damage: str | None = None
     """Why the record cannot be read. Its start is then unknown, so it includes its predecessor's chains."""
 
     @property
     def checks_directories(self) -> bool:
-        """Whether a member that runs on a copied data directory is forbidden to write to the archive.
+        """Whether, under this owner, a member on a copied data directory is forbidden to write to the archive.
 
-        A take-over that gives only the cluster id turns this check off.
+        This is true unless the operator ran `casty backup --take-over` with only a cluster id.
         """
         return self.owner is None or bool(self.owner.storage) or self.restored_from is not None
 
 
 class History(NamedTuple):
-    """Identifies one log in an archive, by the cluster id and lineage in the names of its backup chains.
+    """Identifies whose log a backup holds: a cluster id, and a label that tells copies of the cluster apart.
 
-    The lineage is `main`, unless Casty 0.5 has forked the archive to keep copies of a cluster apart.
+    The label (lineage) is `main`, unless Casty 0.5 has archived several diverged copies side by side.
     """
 
     cluster: str
@@ -118,10 +118,10 @@ class Listing:
         return [chain for chain in self.chains if self.timeline_of(chain) == timeline]
 
     def histories_of(self, timeline: Timeline) -> frozenset[History]:
-        """Return the clusters, or labeled copies of one, whose logs were archived in one period of ownership.
+        """Return the clusters that archived data in one period of ownership, counting labeled copies too.
 
-        The recorded owner's log is included even before it has a backup. There are several logs only if Casty
-        0.5 wrote them, or a chain was begun while the owner was changing.
+        The recorded owner is included even before it has a backup. There are several only if Casty 0.5 wrote to
+        the archive, or a backup was begun while the owner was changing.
         """
         stored = self.stored.get(timeline.number, frozenset())
         if timeline.owner is None:
@@ -141,7 +141,7 @@ class Listing:
         return timeline.number in self.conflicts
 
     def is_outlived(self, timeline: Timeline) -> bool:
-        """Return whether the cluster that owned the archive in `timeline` was seen running afterward."""
+        """Return whether the archive's owner during `timeline` was seen running after it had been replaced."""
         return timeline.number in self.outlived
 
     def is_ambiguous(self, timeline: Timeline) -> bool:
@@ -175,10 +175,10 @@ def is_forked(listing: Listing, cluster: str) -> bool:
 
 
 def outlived_timeline(listing: Listing, cluster: str) -> Timeline | None:
-    """Return the last period in which `cluster` wrote to the archive before it was replaced as owner.
+    """Return the last past period of ownership in which `cluster` began a backup, for `mark_outlived`.
 
-    The caller then marks that period as *outlived*, which records that its owner kept running afterward. Return
-    None if there is no such period, or it is marked already.
+    That mark records that the cluster kept running after another became the archive's owner. Return None if
+    there is no such period, or it is marked already.
     """
     for chain in reversed(listing.chains):
         timeline = listing.timeline_of(chain)

@@ -111,7 +111,7 @@ def bounds_of(variable: TypeVar) -> tuple[object, ...]:
 
 
 def _definitions(owner: Callable[..., object]) -> list[Callable[..., object]]:
-    """Return the classes or the function that define the annotations of `owner`, base classes first."""
+    """Return a class and all its bases, base classes first, or a list of just `owner` if it is a function."""
     if isinstance(owner, type):
         return list(reversed(owner.__mro__))
     return [owner]

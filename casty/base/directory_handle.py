@@ -121,7 +121,7 @@ class DirectoryHandle:
         return os.fstat(self._fd)
 
     def change_owner(self, user: int, group: int) -> None:
-        """Give the directory and its direct entries to another user and group, without following links."""
+        """`chown` the directory and its direct entries, without following links. On Windows, do nothing."""
         if sys.platform != "win32":  # there, files inherit the permissions of their directory
             for name in self.names():
                 with self._naming_errors(name):
@@ -170,7 +170,7 @@ class DirectoryHandle:
 
     @contextmanager
     def _naming_errors(self, name: str) -> Generator[None]:
-        """Put an entry's full path into any OSError, which would otherwise have only its name."""
+        """Set the `filename` of any OSError raised in the `with` block to the full path of the entry `name`."""
         try:
             yield
         except OSError as error:

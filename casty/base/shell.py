@@ -36,10 +36,10 @@ def _escape(character: str) -> str:
 
 
 def windows_word(text: str) -> str:
-    """Quote text as one word that means the same to PowerShell and cmd.exe, or else return `UNQUOTABLE`.
+    """Quote text as one argument for both PowerShell and cmd.exe, or return the placeholder `UNQUOTABLE`.
 
-    A program cannot know which of the two will run the command, and what escapes a character in one of them
-    may start another command in the other.
+    The placeholder is for text that has no quoting that is safe in both. A program cannot know which of the two
+    will run the command, and what escapes a character in one may start another command in the other.
     """
     if _PLAIN_ON_WINDOWS.fullmatch(text):
         return text

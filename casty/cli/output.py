@@ -101,7 +101,10 @@ def _wrap_command(line: str, width: int, indent: str) -> list[str]:
 
 
 def _fill(pieces: Iterable[str], width: int, indent: str) -> list[str]:
-    """Put as many pieces on each line as fit, and begin every line but the first with `indent`."""
+    """Join pieces of text into lines of at most `width` columns, without ever splitting a piece.
+
+    Each piece brings its own leading spaces, which `indent` replaces at the start of every line but the first.
+    """
     lines = [""]
     for piece in pieces:
         if not lines[-1] or _columns(lines[-1] + piece) <= width:

@@ -1,9 +1,9 @@
 """Sends a client's reads (queries and `observe` requests) to a follower, not the leader (spec CLIENT-8).
 
 The choice of member never affects correctness. A read is sent only after the client's earlier messages have
-finished, and every member passes a read barrier before it answers. An observer has one request in flight at a
-time, so each answer is at least as new as the one before, whichever member gives it. A read has no effect, and
-can be retried elsewhere whenever a follower seems slow.
+finished, and before a member answers, it catches up with everything that the leader had committed. An observer
+has one request in flight at a time, so each answer is at least as new as the one before, whichever member gives
+it. A read has no effect, and can be retried elsewhere whenever a follower seems slow.
 """
 
 from __future__ import annotations
@@ -94,8 +94,9 @@ class FollowerRoute(Route):
 
 
 def _is_application_read(request: OutgoingRequest) -> bool:
-    """Return whether a request queries or observes one of the application's actors.
+    """Return whether a request queries or observes one of the application's actors, not a built-in one.
 
-    Leases and workers observe built-in actors. They stay on the leader, so that no follower can delay them.
+    Leases and job workers read built-in actors. Those reads go to the leader, so that no follower can delay
+    them.
     """
     return request.kind in (QUERY, OBSERVE) and not str(request.fields[0]).startswith("$")

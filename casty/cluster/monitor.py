@@ -16,7 +16,7 @@ from casty.runtime.context import MessageContext
 ACTOR: Final = "$monitor"
 
 REUSE_FACTOR: Final = 20
-"""A reading of the traffic is reused for this many times as long as it took, because it visits every actor."""
+"""Message statistics are cached for this many times as long as it took to collect them from every actor."""
 
 
 class MonitorService(Service):
@@ -54,7 +54,8 @@ class MonitorService(Service):
     def _is_member(self, asker: Asker | None) -> bool:
         """Return whether a request comes from a remote node that is in the cluster's Raft configuration.
 
-        The role `member` is not enough. Hosts of distributed actors have it, as does any peer without TLS.
+        Having a member's permissions is not enough, because nodes that only host distributed actors have them
+        too, as does any peer without TLS.
         """
         configuration = self._host.cluster.configuration
         if configuration is None or not isinstance(asker, RemoteAsker):

@@ -16,7 +16,7 @@ from casty.replicated.store.state_machine import Store
 logger = logger_of(__name__)
 
 SIGNAL_SECONDS: Final = 2
-"""How much later than the members a host may be told to stop."""
+"""How long after this voter a host of distributed actors may get its stop signal, and still be waited for."""
 
 POLL_SECONDS: Final = 0.02
 """How often a waiting member checks whether the hosts have finished."""
@@ -41,7 +41,7 @@ class QuorumGuard:
     """
 
     def __init__(self, host: RaftHost, events: Events, store: Store) -> None:
-        """Create the guard at the moment when the shutdown begins."""
+        """Create the guard when the shutdown begins, which starts the `SIGNAL_SECONDS` for others to follow."""
         self._raft_host = host
         self._events = events
         self._store = store
@@ -53,7 +53,7 @@ class QuorumGuard:
     def record_hosts(self) -> None:
         """Remember which nodes host distributed actors now, so that the shutdown can wait for them.
 
-        A shard table drops a host before that node has finished shutting down.
+        The cluster stops listing a node as a host before that node has finished shutting down.
         """
         for table in self._tables():
             self._known_hosts.update(table.hosts)
@@ -75,10 +75,10 @@ class QuorumGuard:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _exchange_announcements(self) -> None:
-        """Announce this node's shutdown to the other voters, and wait until they have answered a ping.
+        """Tell the other voters that this node is stopping, and wait briefly for each to answer a ping.
 
-        A voter's pong follows its own announcement. So if two voters stop together, at least one of them knows
-        it, and they cannot each count on the other to stay.
+        A voter that is stopping too announces that before it answers. So if two voters stop together, at least
+        one of them knows it, and they cannot each count on the other to stay.
         """
         mesh = self._raft_host.mesh
         voters = self._view().members.voters
@@ -88,10 +88,10 @@ class QuorumGuard:
                 await mesh.pings.reach(each for each in mesh.routes.all() if each.node_id in voters)
 
     def _awaited_hosts(self) -> set[str]:
-        """Return the ids of the connected hosts of distributed actors that this voter should wait for.
+        """Return the ids of the connected nodes that host distributed actors and may still need this voter.
 
-        At first these are all hosts, which may not have received SIGTERM yet. Later they are only the stopping
-        ones.
+        For the first `SIGNAL_SECONDS` of the shutdown these are all hosts, because some may not have received
+        SIGTERM yet. After that, they are only the ones that are stopping.
         """
         view = self._view()
         if not view.nodes or self._raft_host.node.known_as not in view.members.voters:
@@ -109,7 +109,7 @@ class QuorumGuard:
         return self._events.view(include_cli=False)
 
     def _tables(self) -> list[ShardTable]:
-        """Return the tables that assign distributed actors to nodes, or none if Raft is not running."""
+        """Return the tables that assign distributed actors to nodes, or none during startup or a failure."""
         node = self._raft_host.node
         if not node.start_finished.is_set() or node.failure.error is not None:
             return []

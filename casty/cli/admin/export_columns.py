@@ -18,7 +18,7 @@ _NUMERIC_TEXT: Final = re.compile(r"\s*[+-]?\.?\d[\d.eE+-]*\s*(\0|$)")
 
 @dataclass(slots=True)
 class Column:
-    """Collects which kinds of values one exported column holds, to choose its SQL type and its cells.
+    """Collects which kinds of values an exported column holds, to choose its SQL type and convert them.
 
     Pass all values to `add` before using any other method. The values themselves are not kept.
     """
@@ -67,7 +67,7 @@ class Column:
 
     @property
     def needs_exact_column(self) -> bool:
-        """Whether the column loses information, so that a second column must hold the exact values."""
+        """Whether the column cannot hold every value exactly, so that a second one must hold them as text."""
         omits_non_numbers = self._has_amounts and self._has_non_numbers
         # A naive time and the same time in UTC have the same text.
         has_ambiguous_times = self._has_naive_times and self._has_aware_times
@@ -75,13 +75,14 @@ class Column:
 
     @property
     def is_mixed(self) -> bool:
-        """Whether the column holds both numbers and other values."""
+        """Whether the column holds both numbers and text or bytes. A column with a `Decimal` never does."""
         return (self._has_integers or self._has_floats) and self._has_non_numbers and not self._has_amounts
 
     def cells(self, stored: bytes | None) -> list[Cell]:
         """Convert an encoded value to `[cell]`, or to `[cell, exact_cell]` if the column loses information.
 
-        `stored` is None for an actor that lacks the attribute.
+        `stored` is None for an actor that lacks the attribute. In a column that holds a `Decimal`, text and
+        bytes become NULL, and appear only in the exact cell.
         """
         cell = None if stored is None else to_query_value(stored).cell
         if self._has_amounts and isinstance(cell, str | bytes):

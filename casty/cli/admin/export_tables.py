@@ -41,7 +41,7 @@ class UnreadableActorError(ValueError):
 
 
 class Summary(NamedTuple):
-    """The numbers of exported actors and rows, and the SQL columns that the user should be told about."""
+    """What an export wrote: the numbers of actors and rows, and the columns that are inexact or mix types."""
 
     actors: int
     rows: int
@@ -109,7 +109,8 @@ def _row_columns() -> _Columns:
 class _ActorType:
     """The attributes that occur in the actors of one type, and the numbers of actors and table rows.
 
-    An attribute is in both maps if it is a `Table` in some actors and a plain value in others.
+    An attribute that is a `Table` in some actors and a plain value in others appears in both `table_attributes`
+    and `value_attributes`.
     """
 
     name: str
@@ -312,7 +313,7 @@ def _name_columns(columns: _Columns) -> list[_NamedColumn]:
 
 
 def _definitions(named: Sequence[_NamedColumn]) -> Iterator[str]:
-    """Yield the SQL definitions of columns, in the order of `Column.cells`."""
+    """Yield each column's definition for CREATE TABLE, followed by that of its `_exact` column, if any."""
     for column, name, exact_name in named:
         yield f"{_quoted(name)} {column.declared_type}".rstrip()
         if exact_name is not None:

@@ -117,7 +117,10 @@ class _Converter(ABC):
         raise ValueError(f"{shown(value)} is not a type of the protocol")
 
     def _convert_map(self, pairs: _Pairs) -> _Converted:
-        """Convert a map to a JSON object, or to `[key, value]` pairs if its keys cannot be distinct names."""
+        """Convert a map to a JSON object, or to `[key, value]` pairs unless its keys are distinct as text.
+
+        Only keys that convert to a string or an integer can be names in an object.
+        """
         items = [[self.convert(key), self.convert(value)] for key, value in pairs]
         named = {str(key): value for key, value in items if type(key) in (str, int)}
         if len(named) == len(items):
@@ -155,7 +158,10 @@ class _Converter(ABC):
                 raise ValueError(f"extension code {code} is not defined by the protocol")
 
     def _convert_record(self, class_name: str, fields: _Pairs) -> _Converted:
-        """Convert a dataclass or model to a JSON object, including the fields that have their default."""
+        """Convert a stored dataclass or model to a JSON object, with the name of its class under `$type`.
+
+        Fields that were stored as having their default value are included.
+        """
         record: dict[str, _Converted] = {TYPE_FIELD: class_name}
         for stored_name, value in fields:
             if stored_name in (UNSET, LOOSE):

@@ -12,7 +12,10 @@ from casty.cli.node.signals import TERMINATION
 
 @contextmanager
 def interrupt_on_sigterm() -> Generator[None]:
-    """Treat SIGTERM like Ctrl-C, so that `timeout` or a service manager leaves no unfinished file."""
+    """Make SIGTERM raise KeyboardInterrupt inside a `with` block, so that unfinished files are cleaned up.
+
+    Outside the main thread, this does nothing.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return

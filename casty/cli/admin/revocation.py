@@ -41,7 +41,10 @@ def certificate_in(path: Path) -> Certificate | None:
 
 
 def path_for_replaced(path: Path, certificate: Certificate) -> Path:
-    """Return where to keep a certificate whose key is being replaced, so that the key can still be revoked."""
+    """Return the path under which to keep the old certificate at `path` when its key is replaced.
+
+    The name is `NAME.old-HASH.pem`. Keeping the certificate allows the old key to be revoked later.
+    """
     return path.with_name(f"{path.stem}.old-{certificate.key_hash[:8]}.pem")
 
 

@@ -105,7 +105,10 @@ type Block = str | TextTable
 
 
 def format_blocks(blocks: Iterable[Block], stream: TextIO) -> str:
-    """Return lines and tables as text for `stream`. A line break inside a line is escaped."""
+    """Format a command's output, which is a mix of lines and tables, as one text that fits `stream`.
+
+    Unprintable characters are escaped, including any line break inside a line.
+    """
     return "\n".join(
         format_text(printable(block), stream) if isinstance(block, str) else block.format(stream)
         for block in blocks

@@ -51,7 +51,8 @@ class SourceWatcher:
     async def watch(self, on_change: Callable[[list[Path]], None]) -> None:
         """Call `on_change` with each batch of changed, added or deleted source files, until cancelled.
 
-        Watching begins before this coroutine first yields to the event loop.
+        The files' cached bytecode is deleted first. Watching begins before this coroutine first yields to the
+        event loop.
 
         Raises:
             OSError: The operating system cannot watch the directories.

@@ -54,13 +54,16 @@ class UnknownName(NamedTuple):
 
     @property
     def suggestion(self) -> str:
-        """The setting that was probably meant, spelled as a variable or a key to match the unknown name."""
+        """The setting that was probably meant: `CASTY_NAME` for an environment variable, or else `name`."""
         assert self.setting is not None
         return f"CASTY_{self.setting.upper()}" if self.is_variable else self.setting
 
 
 def is_service_link(variable: str, value: str) -> bool:
-    """Return whether Kubernetes defined a variable to describe a service, such as `casty` or `casty-web`."""
+    """Return whether an environment variable looks like one that Kubernetes sets for each service.
+
+    For example, a service called `casty` gives every pod `CASTY_SERVICE_HOST` and `CASTY_PORT=tcp://...`.
+    """
     if variable.endswith("_PORT") and value.startswith(("tcp://", "udp://", "sctp://")):
         return True
     return _SERVICE_LINK.fullmatch(variable) is not None
@@ -176,7 +179,11 @@ def _mentioned_setting(words: Sequence[str]) -> str | None:
 
 
 def _intended_by_path(path: Sequence[str], names: Mapping[str, str]) -> str | None:
-    """Return the setting that a nested key was probably meant to be, with or without its outer keys."""
+    """Return the setting that the nested configuration key at `path` was probably meant to be, or None.
+
+    For `["node", "tls", "cert"]`, this tries `node_tls_cert`, `tls_cert` and `cert`. It prefers an exact match,
+    and then an archive, data directory or TLS setting.
+    """
     spellings = ["_".join(path[start:]) for start in range(len(path))]
     settings = [setting for spelling in spellings if (setting := intended_setting(spelling, names))]
     critical = [setting for setting in settings if setting in CRITICAL]
