@@ -1,4 +1,7 @@
-"""The `library` profile reports a broken rule of Raft before data is lost, and accepts correct variants."""
+"""Tests that the conformance suite for Raft libraries reports a broken rule before any data is lost.
+
+They also show that it accepts correct variants of Raft.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ def log(*terms: int) -> tuple[Entry, ...]:
 
 
 class Scenario:
-    """Three fake nodes whose statuses a test feeds to a `Checker`. At the start, n1 leads in term 2."""
+    """Three fake Raft nodes, whose states a test sets by hand and the conformance suite's `Checker` inspects.
+
+    At the start, n1 leads in term 2 with the vote of n2, and has three entries of that term.
+    """
 
     def __init__(self) -> None:
         self.nodes = [Node(number) for number in (1, 2, 3)]
@@ -27,10 +33,10 @@ class Scenario:
         self.report(1, Status(term=2, vote=1, leads=True, log=log(2, 2, 2)))
 
     def report(self, number: int, status: Status, *, answers: int = 0, is_synced: bool = True) -> None:
-        """Set the status of node `number`, and run the checks, which raise `Violation` if a rule is broken.
+        """Give node `number` a new Raft state, and raise `Violation` if the checker finds a broken rule.
 
-        `answers` is the number of the node that it responds to, or 0. `is_synced` says whether the status is on
-        disk.
+        `answers` is the number of the node to which it sends a response in this state, or 0 for none.
+        `is_synced` says whether the state has reached the disk.
         """
         node = self.nodes[number - 1]
         before = node.status
@@ -93,7 +99,10 @@ def test_sole_voter_leads_and_commits_alone() -> None:
 
 
 def test_pre_votes_do_not_elect_a_leader() -> None:
-    """[LIBRARY-2] The checker reports a leader that got a response from another node, but not its vote."""
+    """[LIBRARY-2] The checker reports a node that leads with only its own vote.
+
+    A response from a node that did not vote for it, such as a pre-vote, does not count.
+    """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1), answers=3)
     with pytest.raises(Violation, match="n3 leads term 3, but only n3 voted for it"):
@@ -139,7 +148,7 @@ def test_only_a_snapshot_may_replace_acknowledged_entries_of_the_current_term(
 def test_entry_of_a_later_term_may_replace_acknowledged_entries() -> None:
     """[LIBRARY-6] The checker lets a follower overwrite acknowledged entries with an entry of a later term.
 
-    The conflict proves that the entries were never committed, whichever term n2 is in.
+    The conflict proves that they were never committed, even if the follower itself is still in the old term.
     """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
@@ -149,7 +158,8 @@ def test_entry_of_a_later_term_may_replace_acknowledged_entries() -> None:
 def test_voter_may_disregard_entries_that_it_is_still_writing() -> None:
     """[LIBRARY-4] The checker accepts a vote for a candidate that lacks only the voter's unsynced entries.
 
-    n1 wrote its entries in parallel, and n2 answered a heartbeat before it had synced them.
+    One such voter is the old leader, which may send entries before it syncs them. The other is a follower that
+    answered a heartbeat while it was still syncing.
     """
     scenario = Scenario()
     scenario.report(2, Status(term=2, vote=1, log=log(2)), answers=1)

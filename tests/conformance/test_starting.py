@@ -46,9 +46,10 @@ def script(path: Path, text: str) -> str:
 
 @pytest.fixture
 def run(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Return a function that runs the suite on a server command, and returns the exit status and stderr.
+    """Return a function that runs the conformance suite on a command, and returns its exit status and stderr.
 
-    The function asserts that the suite leaves no process or output directory behind.
+    The command starts the node under test. The function asserts that the suite leaves no process or output
+    directory behind.
     """
 
     def run(command: Sequence[str], *options: str) -> tuple[object, str]:

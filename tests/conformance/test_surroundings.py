@@ -1,4 +1,4 @@
-"""The user's project, paths and privileges make no difference to a run of the suite."""
+"""Tests that the conformance suite works whatever the user's project files, paths and privileges are."""
 
 from __future__ import annotations
 
@@ -105,9 +105,10 @@ def test_executed_and_forked_nodes_allow_the_suite_to_trace_them(tmp_path: Path)
 
 @pytest.mark.needs("strace", "tmpfs")
 def test_strace_that_cannot_attach_is_reported_with_advice(tmp_path: Path) -> None:
-    """If strace cannot attach to a process, the check of prerequisites names the `sysctl` that allows it.
+    """If strace may not attach to a process, the conformance suite names the `sysctl` setting that allows it.
 
-    To imitate Yama, strace runs in its own user namespace, where it can trace only its children.
+    To imitate the restriction of Linux's Yama module, strace runs in its own user namespace, where it can trace
+    only its children.
     """
     strace = tmp_path / "strace"
     strace.write_text(f'#!/bin/sh\nexec unshare --map-current-user {shutil.which("strace")} "$@"\n')

@@ -19,7 +19,10 @@ from casty.values.packing import pack
 
 
 def tables_of(member: DistributedActorSystem) -> dict[str, ShardTable]:
-    """Return the shard tables in a member's store, by actor type."""
+    """Return each distributed actor type's shard table, as stored on `member`.
+
+    A type's keys are hashed into 256 shards, and its table says which node runs the actors of each.
+    """
     return tables_in(parts_of(member).engine.store.data)
 
 
@@ -28,7 +31,10 @@ def status_of(system: DistributedActorSystem) -> dict[str, HostStatus]:
 
 
 def host_leases_of(member: DistributedActorSystem) -> dict[str, int]:
-    """Return the token of each host's lease in a member's store, by the lease's name."""
+    """Return the fencing tokens of the leases that let nodes run distributed actors, as stored on `member`.
+
+    The keys are the leases' names, which have the form `$host/<actor type>/<node id>`.
+    """
     grants = parts_of(member).engine.leases.grants
     return {name: grant.token for name, grant in grants.items() if name.startswith("$host/")}
 
@@ -45,7 +51,7 @@ async def ask_relay(client: Client, request: object) -> Any:
 
 
 def lead_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every node ignore `$relay` requests, like Casty 0.5, which cannot relay clients' calls."""
+    """Make every node ignore clients' requests to forward a call to a distributed actor, as Casty 0.5 does."""
     monkeypatch.setattr(Relay, "handle", lambda *arguments: False)
 
 
@@ -56,6 +62,9 @@ def host_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def tell_built_in(system: DistributedActorSystem, address: str, *message: object) -> Any:
-    """Send an array to a built-in replicated actor, and return its reply or raise its error."""
+    """Ask one of Casty's internal replicated actors, such as `$shards/room`, and return its reply.
+
+    The items of `message` are sent as one msgpack array. If the actor fails, its error is raised.
+    """
     actors = parts_of(system).replica_client
     return actors.reply_in(await actors.session.call(address, pack(message), None, 30), address, [])

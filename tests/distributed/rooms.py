@@ -1,4 +1,4 @@
-"""`Room`, the distributed actor that these tests call, and `Journal`, which records what its instances do."""
+"""`Room`, a distributed actor for tests, and `Journal`, which records what its instances do."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ request_id: ContextVar[str] = ContextVar("request_id", default="none")
 
 @dataclass(frozen=True)
 class Where(Request[tuple[str, int]]):
-    """A request for the id of the node that runs a room, and the room's fencing token."""
+    """A request that a `Room` actor answers with its node's id and the fencing token of its lease."""
 
 
 @dataclass(frozen=True)
 class Note(Request[int]):
-    """A request to sleep for `seconds`, record `number` in the journal, and reply with it."""
+    """A request that makes a `Room` actor sleep for `seconds`, record `number`, and reply with it."""
 
     number: int
     seconds: float = 0.0
@@ -32,7 +32,7 @@ class Note(Request[int]):
 
 @dataclass(frozen=True)
 class Stop:
-    """Stops the instance after `seconds`, by raising an exception if `fails` is true."""
+    """A message that makes a `Room` actor stop after `seconds`, or raise an exception if `fails` is true."""
 
     seconds: float = 0.0
     fails: bool = False
@@ -40,12 +40,12 @@ class Stop:
 
 @dataclass(frozen=True)
 class SelfRef(Request[ActorRef[Any]]):
-    """Asks for `ctx.self_ref`."""
+    """A request that a `Room` actor answers with `ctx.self_ref`, the ref to its current instance."""
 
 
 @dataclass(frozen=True)
 class Relay(Request[tuple[str, int]]):
-    """Makes a room ask the room `other` for its node id and fencing token, and reply with the answer."""
+    """A request that a `Room` actor answers by asking `other` for its node id and fencing token."""
 
     other: ActorRef[Any]
 

@@ -132,10 +132,10 @@ async def test_each_error_names_the_message_and_states_its_effect(cluster: Clust
 
 @pytest.mark.usefixtures("parrots")
 async def test_context_variables_reach_the_actor_and_the_interceptor_sees_each_call(cluster: Cluster) -> None:
-    """[ACTOR-132] SHARD-8: A client's context variables reach the actor, and its interceptor sees each ask and
-    send.
+    """[ACTOR-132] SHARD-8: A client's context variables reach the distributed actor that it calls.
 
-    If a variable holds a value that clients may not send, the message runs without the context.
+    The client's `interceptor` hook sees each ask and send. If a variable holds a value that clients may not
+    send, the message runs without the context.
     """
     seen: list[tuple[str, str, object]] = []
 
@@ -208,8 +208,10 @@ async def test_a_stopping_leader_finishes_long_calls_and_returns_those_that_wait
 @pytest.mark.extended
 @seeds(3)
 async def test_effects_are_true_and_calls_stay_in_order_through_failovers(cluster: Cluster, seed: int) -> None:
-    """[ACTOR-132] SHARD-7: While leaders and hosts fail, a client's calls run in order, and each error's
-    `effect` is accurate.
+    """[ACTOR-132] SHARD-7: While leaders and hosts fail, a client's calls run at most once and in order.
+
+    Only the calls known to have run are checked for order. Each error's `effect` attribute, which says whether
+    the call ran ("yes", "no" or "maybe"), is accurate.
     """
     rng = random.Random(seed)
     journal = Journal()
@@ -263,7 +265,8 @@ async def test_waiting_calls_count_against_the_quota_and_end_with_their_client(
 ) -> None:
     """[ACTOR-87] SHARD-7: A client that floods the leader gets OverloadedError, while another is still served.
 
-    When the flooding client closes, the leader drops its waiting calls, which fail with the effect "maybe".
+    When the flooding client closes, the leader drops its unanswered calls, whose errors say that they may have
+    run.
     """
     monkeypatch.setattr(admission, "POOL_BYTES", 10 * admission.RELAYED_CALL_BYTES)
     await cluster.start(1, host_parrots)
@@ -338,7 +341,7 @@ async def test_an_older_node_refuses_the_call_and_the_error_says_what_to_upgrade
 async def test_a_blocking_client_with_a_client_certificate_calls_distributed_actors(tmp_path: Path) -> None:
     """[ACTOR-68] [ACTOR-132] Over TLS, a blocking client can ask, send, and pass refs and context variables.
 
-    It cannot send an `Internal` message.
+    It gets NotPermittedError for a message derived from `casty.Internal`, which clients may not send.
     """
     issuer = authority(tmp_path)
 

@@ -20,7 +20,10 @@ pytestmark = pytest.mark.extended
 
 
 async def start_with_one_host(cluster: Cluster, journal: Journal) -> tuple[DistributedActorSystem, str]:
-    """Start one member and one non-member host, and return the test's node and the host's name."""
+    """Start a one-member cluster, and a second node that hosts the distributed `Room` actors.
+
+    Return a node from which the test can make calls, and the id of the hosting node.
+    """
     system = await cluster.start(1)
     return system, await cluster.add_node(journal.host)
 
@@ -44,7 +47,7 @@ async def test_actors_spread_over_the_hosts_and_each_key_has_one(cluster: Cluste
 
 
 async def test_a_node_that_has_already_called_a_type_can_begin_to_host_it(cluster: Cluster) -> None:
-    """A node that calls a distributed type and only later declares itself a host still receives shards."""
+    """A node that calls a distributed actor type before registering it still gets to run some of its actors."""
     journal = Journal()
     system, first_host = await start_with_one_host(cluster, journal)
     assert await host_of(room(system, 0)) == first_host
@@ -91,8 +94,9 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 async def test_a_new_host_takes_idle_shards_rather_than_busy_ones(cluster: Cluster) -> None:
-    """[ACTOR-112] A new host gets half of the shards at once, without interrupting the old host's long
-    handlers.
+    """[ACTOR-112] A new host takes over half of the shards (groups of keys) at once, choosing idle ones.
+
+    The long-running handlers on the old host are not interrupted.
     """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
@@ -108,10 +112,10 @@ async def test_a_new_host_takes_idle_shards_rather_than_busy_ones(cluster: Clust
 async def test_a_moving_actor_finishes_a_backlog_longer_than_the_stop_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, is_leaving: bool
 ) -> None:
-    """[ACTOR-112] An actor handles all queued messages before it moves, even if together they exceed
-    `stop_timeout`.
+    """[ACTOR-112] An actor handles all its queued messages before it moves to another node.
 
-    More than half of the shards are busy, so some of those have to move.
+    This holds even if together they take longer than `stop_timeout`. The test keeps so many actors busy that
+    some must move when a second host joins.
     """
     monkeypatch.setattr(Room, "stop_timeout", 1.0)
     journal = Journal()
@@ -152,9 +156,10 @@ async def test_a_busy_actor_on_a_leaving_host_does_not_block_the_rest_of_its_sha
 
 
 async def test_steady_short_calls_do_not_prolong_a_shutdown(cluster: Cluster) -> None:
-    """[ACTOR-112] A host stops promptly although short calls keep arriving at one of its shards.
+    """[ACTOR-112] A host stops promptly although short calls to its distributed actors keep arriving.
 
-    Two actors take turns, so their shard is never idle and never has a backlog.
+    The calls go to two actors that must move together, because they share a shard. They overlap, so that one of
+    the two is always busy, but no message has to queue.
     """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
@@ -178,8 +183,9 @@ async def test_steady_short_calls_do_not_prolong_a_shutdown(cluster: Cluster) ->
 async def test_one_error_counts_the_work_that_a_shutdown_cuts_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-112] A host whose shutdown times out logs one error that counts the lost saves, handlers and
-    sends.
+    """[ACTOR-112] A node whose shutdown times out logs a single error about its distributed actors.
+
+    The error counts the cancelled `on_stop` hooks, the cancelled handlers and the discarded sends.
     """
     monkeypatch.setattr(Room, "stop_timeout", None)
     journal = Journal(stop_seconds=3600)
@@ -225,9 +231,7 @@ async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
 async def test_the_shutdown_timeout_limits_a_handover(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-112] At its `shutdown_timeout`, a stopping host cancels the busy actors and runs their
-    `on_stop`.
-    """
+    """[ACTOR-112] At its `shutdown_timeout`, a stopping host cancels busy actors and runs their `on_stop`."""
     monkeypatch.setattr(Room, "stop_timeout", None)
     journal = Journal()
     system = await cluster.start(1)
@@ -243,10 +247,10 @@ async def test_the_shutdown_timeout_limits_a_handover(
 
 
 async def test_after_a_crash_calls_wait_for_the_lease_to_expire(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-114] After a host crashes, a call waits until its lease expires, and then runs on a
-    new host.
+    """[ACTOR-110] [ACTOR-114] After a host crashes, calls to its actors wait until the host's lease expires.
 
-    The ask in flight has an unknown outcome, and an actor that nobody calls is not restarted.
+    They then run on a new host, with a higher fencing token. An ask that was in flight has an unknown outcome,
+    and an actor that nobody calls is not restarted.
     """
     journal = Journal()
     system, old = await start_with_one_host(cluster, journal)
@@ -269,8 +273,10 @@ async def test_after_a_crash_calls_wait_for_the_lease_to_expire(cluster: Cluster
 
 
 async def test_a_member_that_restarts_with_its_data_need_not_wait(cluster: Cluster) -> None:
-    """[ACTOR-110] [ACTOR-114] A member that restarts with its data after a crash hosts actors again before its
-    old lease expires.
+    """[ACTOR-110] [ACTOR-114] A crashed member that restarts with its data hosts distributed actors at once.
+
+    It does not wait for the lease that it held before the crash to expire, and its actors get higher fencing
+    tokens.
     """
     journal = Journal()
 
@@ -327,8 +333,9 @@ async def test_a_paused_host_refuses_the_calls_that_it_finds_when_it_resumes(clu
 
 
 async def test_a_host_that_loses_its_lease_yields_between_shards(cluster: Cluster) -> None:
-    """[ACTOR-115] A host that loses its lease cancels its actors a few at a time, so other tasks
-    keep running.
+    """[ACTOR-115] A node that loses its lease to host actors cancels them without blocking the event loop.
+
+    Only a few of its 300 actors stop in each iteration of the loop.
     """
     journal = Journal()
     system, host = await start_with_one_host(cluster, journal)

@@ -32,7 +32,7 @@ class MovedSettings:
 
 
 class Mirror(Actor[Any]):
-    """An actor that echoes messages, but answers the wire name of a class with an instance of that class."""
+    """An actor that answers a string with an instance of the class so named, and echoes other messages."""
 
     def __init__(self, key: str = "", lease: Lease | None = None, *, classes: Version) -> None:
         self._classes = classes
@@ -146,8 +146,9 @@ async def test_a_client_follows_moves_but_not_a_hosts_collision(cluster: Cluster
 
 
 def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
-    """[CLIENT-7], [VALUE-11] A client's value of a class that has changed modules is refused until the class is
-    registered.
+    """[CLIENT-7], [VALUE-11] A node accepts a moved class from a client only if the class is registered.
+
+    The client names the class by its old module. That the node trusts the class is not enough.
     """
     old = make_dataclass("Settings", ["path"])
     sender = TypeRegistry()
@@ -163,9 +164,10 @@ def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
 
 
 async def test_limits_for_clients_apply_after_migrate(cluster: Cluster) -> None:
-    """[CLIENT-6] A number with a huge exponent is refused even if `migrate` produced it from a client's string.
+    """[CLIENT-6] The limits on clients' values also apply to what a message class's `migrate` method returns.
 
-    A non-member node without a certificate has the limits of a client.
+    Here it turns a string into a `Decimal` with a huge exponent, which is refused. The sender is a non-member
+    node without a certificate, which counts as a client.
     """
     await start(cluster)
 
@@ -246,9 +248,10 @@ async def test_a_hosts_collision_does_not_make_stored_values_unreadable(cluster:
 async def test_no_move_is_followed_if_the_senders_collisions_are_unknown(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, report: bytes | None
 ) -> None:
-    """[VALUE-11] A moved class is refused if the sender's list of same-named classes is missing or invalid.
+    """[VALUE-11] A message whose class has changed modules is refused unless the sender can rule out a mix-up.
 
-    Casty 0.5 sends no such list. Classes that have not moved keep working.
+    To do so, it must send a valid list of its classes that share a name, which Casty 0.5 does not. Classes that
+    have not moved keep working.
     """
     await start(cluster)
     await add(cluster, version("a:Parcel", "a:Post"), hosts=True)
@@ -264,10 +267,10 @@ async def test_no_move_is_followed_if_the_senders_collisions_are_unknown(
 async def test_lookup_follows_a_moved_actor_class(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_coexisted: bool
 ) -> None:
-    """[ACTOR-32], [VALUE-11] `lookup` accepts an actor class that has changed modules, unless the caller has
-    both classes.
+    """[ACTOR-32], [VALUE-11] `lookup` accepts an actor whose class is in another module on the remote node.
 
-    All nodes of a test share their classes, so the test patches the class name in the answer.
+    It raises TypeError if the caller has a class of that name in both modules. Because all nodes of a test
+    share their classes, the test fakes the class name that the remote node reports.
     """
     await start(cluster)
     name = f"Desk{has_coexisted}"

@@ -59,7 +59,7 @@ class Game:
         self.host(system)
 
     async def spawn_stuck_player(self, system: DistributedActorSystem) -> None:
-        """Run a player as an ordinary actor, with a message that it does not finish."""
+        """Spawn a `Player` as a local, not a distributed, actor, and send it a message that takes an hour."""
         player = await system.spawn(Player, key="ordinary", lease=None, game=self)
         await player.send(3600.0)
 
@@ -86,7 +86,7 @@ class Player(Actor[float]):
 
 
 class Forwarder(Actor[int]):
-    """An ordinary actor that passes each number to a room."""
+    """A local actor that passes each number to the distributed actor "room/a", and waits for its reply."""
 
     async def receive(self, msg: int, ctx: Context[int]) -> None:
         await ctx.system.ref("room/a", Room).ask(Note(msg, 0.05))
@@ -144,10 +144,10 @@ async def test_a_member_waits_only_if_the_quorum_needs_it(cluster: Cluster) -> N
 
 
 async def test_the_last_host_serves_its_own_jobs_while_it_is_not_ready(cluster: Cluster) -> None:
-    """[ACTOR-112] A stopping node reports that it is not ready, but its running job can still call a
-    distributed actor.
+    """[ACTOR-112] A job that runs on a stopping node can still call a distributed actor on that node.
 
-    The job gets its worker's whole `stop_timeout`, even if that exceeds the `shutdown_timeout`.
+    Meanwhile, the node's health check says that it is not ready. The job may run for the `stop_timeout` given
+    to `worker`, even if that exceeds the node's `shutdown_timeout`.
     """
     journal = Journal()
 
@@ -189,10 +189,9 @@ async def test_the_last_host_lets_an_ordinary_actor_finish_its_mailbox(cluster: 
 
 
 async def test_handlers_that_never_finish_cannot_use_the_time_for_the_saves(cluster: Cluster) -> None:
-    """[ACTOR-26] [ACTOR-112] Handlers that hang during a shutdown are cancelled early enough for every
-    `on_stop` to save its state.
+    """[ACTOR-26] [ACTOR-112] A shutdown cancels hung handlers early enough for every `on_stop` to save state.
 
-    Each save takes longer than the host's lease would last without renewals.
+    Each save outlasts the lease under which the node hosts its actors, so the node must keep renewing it.
     """
     game = Game(save_seconds=4.0)
     system = await cluster.start(1, game.store)
@@ -209,7 +208,8 @@ async def test_the_deadline_holds_when_nothing_finishes(
 ) -> None:
     """[ACTOR-26] A shutdown meets its deadline although handlers and `on_stop` hang, and the leader is gone.
 
-    The unconfirmed send becomes a dead letter, and the logged errors count the cancelled saves.
+    A message sent to a replicated actor after the leader's crash becomes a dead letter. The logged errors count
+    the cancelled `on_stop` hooks.
     """
     monkeypatch.setattr(Player, "stop_timeout", None)
     game = Game(save_seconds=3600.0)
@@ -235,10 +235,10 @@ async def test_the_deadline_holds_when_nothing_finishes(
 
 
 async def test_no_call_meets_the_closing_connection_even_if_the_table_is_late(cluster: Cluster) -> None:
-    """[ACTOR-112] SHARD-4: Calls to a stopping host either succeed or raise NotSentError, and never have an
-    unknown outcome.
+    """[ACTOR-112] SHARD-4: A call to a distributed actor on a stopping node succeeds or raises NotSentError.
 
-    This holds even if the caller cannot get the new shard table from the leader.
+    Its outcome is never unknown, even if the caller is cut off from the leader and so cannot learn that the
+    node no longer hosts the actor.
     """
     journal = Journal()
     await cluster.start(1)

@@ -1,4 +1,7 @@
-"""Distributed actors in new, upgraded, embedded and restored stores."""
+"""Tests of distributed actors in new, upgraded and restored clusters, and in embedded mode.
+
+Distributed actors need version 5 of the format of the stored data, which the leader activates.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,10 @@ async def assert_calls_fail_at_once(system: DistributedActorSystem) -> None:
 async def test_nothing_is_written_before_the_format_is_active(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-106] SHARD-6: Under store format 4, calls fail at once, and no lease or shard table is stored.
+    """[ACTOR-106] SHARD-6: While the stored data has format 4, calls to distributed actors fail at once.
 
-    Once format 5 is allowed, a call makes the leader activate it, and succeeds.
+    Nothing about their hosts is stored. Once the test lets the leader upgrade the data to format 5, a call
+    makes it do so, and succeeds.
     """
     system = await cluster.start(1, keep_format_4)
     host = await cluster.add_node(Journal().host)
@@ -53,8 +57,9 @@ async def test_nothing_is_written_before_the_format_is_active(
 async def test_a_host_asks_for_no_lease_before_the_format_is_active(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SHARD-6: A host requests no lease while the store has format 4, even from a leader patched to grant any
-    lease.
+    """SHARD-6: A node requests no lease to host distributed actors while the stored data has format 4.
+
+    The leader is patched to grant any such lease, so a request would leave one in the store.
     """
     monkeypatch.setattr(LeaseActor, "_check_host", lambda *arguments: None)
     system = await cluster.start(1, keep_format_4)
@@ -77,8 +82,9 @@ async def test_a_new_cluster_needs_no_operator_even_if_only_non_members_host() -
 
 @pytest.mark.extended
 async def test_embedded_mode_hosts_actors_across_restarts(tmp_path: Path) -> None:
-    """[ACTOR-110] An embedded node stops its distributed actors on exit, and gives them higher tokens after a
-    restart.
+    """[ACTOR-110] An embedded node stops its distributed actors on exit.
+
+    After a restart, they get higher fencing tokens.
     """
     journal = Journal()
     tokens: list[int] = []

@@ -27,7 +27,10 @@ def test_the_shard_of_a_key_is_its_crc_32() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_shards_settle_evenly_and_move_only_as_needed(seed: int) -> None:
-    """SHARD-2: A join moves shards only to the new host, and a departure moves only that host's shards."""
+    """SHARD-2: As hosts join and leave, an actor type's shards (groups of keys) stay evenly spread over them.
+
+    A shard moves only to a host that joins or from one that leaves, and gets a higher fencing token.
+    """
     draws = random.Random(seed)
     new_token = itertools.count(1).__next__
     table = ShardTable()
@@ -54,8 +57,9 @@ def test_shards_settle_evenly_and_move_only_as_needed(seed: int) -> None:
 
 
 async def test_invalid_messages_change_nothing(cluster: Cluster) -> None:
-    """SHARD-1, SHARD-2: Malformed or stale messages, and invalid names of host leases, leave the shard tables
-    unchanged.
+    """SHARD-1, SHARD-2: Bad messages to Casty's internal actors do not change where distributed actors run.
+
+    Malformed messages and invalid lease names are refused, and messages with stale tokens are ignored.
     """
     system = await cluster.start(1, Journal().host)
     await host_of(room(system, "a"))
@@ -119,7 +123,7 @@ async def test_the_table_outlives_a_crash_of_the_last_host_but_not_its_shutdown(
 
 
 async def test_revoking_a_hosts_lease_frees_its_shards(cluster: Cluster) -> None:
-    """SHARD-2, REPAIR-5: Breaking a crashed host's lease removes the host from the shard table at once."""
+    """SHARD-2, REPAIR-5: Revoking a crashed node's lease removes it from an actor type's hosts at once."""
     system = await cluster.start(1)
     member = cluster.systems["n1"]
     host = await cluster.add_node(Journal().host)
@@ -136,8 +140,9 @@ async def test_revoking_a_hosts_lease_frees_its_shards(cluster: Cluster) -> None
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_an_operator_can_delete_only_a_table_without_hosts(capsys: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-114] SHARD-3: `casty actors delete` refuses a shard table until its last host has released its
-    lease.
+    """[ACTOR-114] SHARD-3: `casty actors delete` removes a type's shard table only once no node hosts the type.
+
+    The table records where the type's distributed actors run. A node hosts them until it releases its lease.
     """
     async with node(size=1, node_id="n1") as member:
         await member.wait_ready()

@@ -38,7 +38,7 @@ def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 async def location_of(page: Page) -> tuple[str, str]:
-    """Wait until the page has joined the room, and return the page's server and the room's host."""
+    """Wait until the page has joined a room, and return the ids of the nodes that serve it and run the room."""
     pattern = re.compile(r"connected to (n\d) · room on (n\d)")
     await expect(page.get_by_role("status")).to_contain_text(pattern)
     found = pattern.search(await page.get_by_role("status").inner_text())
@@ -47,7 +47,7 @@ async def location_of(page: Page) -> tuple[str, str]:
 
 
 async def expect_board(page: Page, cells: list[int]) -> None:
-    """Wait until the page shows `cells` and the room has confirmed all of the page's edits."""
+    """Wait until the drawing board on `page` has the colors in `cells`, all confirmed by the server."""
     for color in (RED, BLUE):
         confirmed = page.locator(f'#board [data-color="{color}"]:not(.pending)')
         await expect(confirmed).to_have_count(cells.count(color))
@@ -105,7 +105,7 @@ async def test_two_browsers_paint_while_the_servers_restart(url: str, tmp_path: 
 
 
 class Screen:
-    """The state that a browser would build from a viewer's updates."""
+    """A stand-in for a browser, which tracks a drawing board's cells, node and number of viewers."""
 
     def __init__(self) -> None:
         self.cells: list[int] = []
@@ -132,7 +132,10 @@ async def open_screen(system: DistributedActorSystem) -> Screen:
 
 @pytest.mark.extended
 async def test_a_room_survives_a_graceful_move_and_a_crash(cluster: Cluster) -> None:
-    """[ACTOR-112] [ACTOR-114] [ACTOR-116] A move keeps every edit, and a crash keeps those that were saved."""
+    """[ACTOR-112] [ACTOR-114] [ACTOR-116] A drawing board keeps every edit when its node restarts gracefully.
+
+    After a crash, it keeps only the edits that it had saved. Its viewer follows it to the new node each time.
+    """
     system = await cluster.start(3, rooms.setup)
     await asyncio.sleep(2)  # The hosts divide the shards among themselves.
     room = system.ref("room/lobby", Room)
@@ -159,8 +162,9 @@ async def test_a_room_survives_a_graceful_move_and_a_crash(cluster: Cluster) -> 
 
 
 async def test_a_fenced_room_stops_without_overwriting_the_checkpoint(cluster: Cluster) -> None:
-    """[ACTOR-110] Once the checkpoint is loaded with a higher fencing token, the running room cannot save, and
-    stops.
+    """[ACTOR-110] A `Room` actor that has been superseded stops without overwriting its saved drawing board.
+
+    The test plays the newer instance, by loading the board with a higher fencing token.
     """
     system = await cluster.start(1, rooms.setup)
     room = system.ref("room/lobby", Room)

@@ -1,7 +1,7 @@
-"""The manual's web applications can start repeatedly in one process, as they must in a user's test suite.
+"""Tests that the manual's web applications can start repeatedly in one process, as a user's tests need.
 
-The Flask example has no lifespan. `tests/project/test_services_page.py` restarts those of the web guide.
-The server of the shared board runs inside a node, and its own test restarts it.
+Not covered here are the Flask example, which has no ASGI lifespan, the applications of the web guide (see
+`tests/project/test_services_page.py`), and `rooms_web.py` (see `test_rooms.py`).
 """
 
 from __future__ import annotations
@@ -86,7 +86,10 @@ async def test_example_starts_twice(name: str, tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.real_time
 async def test_embedded_guide_starts_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The application starts twice with an embedded node, and twice more after it has become a client."""
+    """The web application in the guide to embedded mode can start twice in one process, and keeps its data.
+
+    So can the variant that connects to a separate node as a client.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "likes.py").write_text(LIKES)

@@ -1,4 +1,4 @@
-"""The archive as an operator sees it: in `casty status`, `casty erase`, the metrics and the web page."""
+"""Tests of how `casty status`, `casty erase`, the metrics and the dashboard report on continuous backup."""
 
 from __future__ import annotations
 
@@ -176,9 +176,10 @@ async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_t
 
 
 async def member(folder: Path, archive: str) -> DistributedActorSystem:
-    """Return an unstarted node that archives to `folder / archive`.
+    """Return an unstarted single member whose continuous backup goes to the directory `folder / archive`.
 
-    Its cluster is created first, so that the node can start even if that directory is missing.
+    The member is first run once without a backup to create its cluster, so that it can start even if that
+    directory is missing.
     """
     async with node(size=1, node_id="n1", persistence_dir=folder / "data") as first:
         await first.wait_ready(BOUND)
@@ -187,9 +188,9 @@ async def member(folder: Path, archive: str) -> DistributedActorSystem:
 
 @pytest.mark.real_time
 async def test_the_http_port_shows_the_error_only_with_browsing_on(tmp_path: Path) -> None:
-    """The HTTP port reports a failing archive, but hides the error's text unless browsing is on.
+    """A node's HTTP endpoints report a failing backup, but give the error's text only with `browse=True`.
 
-    The error quotes the name of the missing directory, which stands in for application data.
+    The error quotes the name of a missing directory, which stands in for application data.
     """
     async with await member(tmp_path, KEY) as system:
         await system.wait_ready(BOUND)

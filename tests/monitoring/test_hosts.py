@@ -103,10 +103,11 @@ async def test_status_and_metrics_count_the_actors_of_members_and_non_members(cl
 
 
 async def test_shards_need_attention_after_the_last_host_crashes_until_it_is_retired(cluster: Cluster) -> None:
-    """Status and metrics report unhosted shards once the only host has crashed and its lease has expired.
+    """Status and metrics warn that a distributed actor type has no host once its only host has crashed.
 
-    The warning ends when the host restarts, and the type disappears when it stops gracefully. The member
-    neither hosts nor calls the type, so it knows of the type only from its store.
+    The warning begins when that node's lease expires and ends when it restarts, and the type disappears when it
+    stops gracefully. The reporting member neither hosts nor calls the type, so it knows of it only from its
+    store.
     """
     system = await cluster.start(1)
     host = await cluster.add_node(host_rooms)
@@ -160,7 +161,10 @@ def test_a_type_that_a_member_declares_without_getting_a_lease_is_unhosted() -> 
 
 
 def maps(keys: list[str], values: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
-    """Generate a dict that mixes the given keys and values with junk, or a list or scalar in its place."""
+    """Return a Hypothesis strategy for dicts that mix `keys` and `values` with junk.
+
+    It also generates lists and scalars in place of a dict.
+    """
     junk = st.sampled_from([None, True, -1, 2**70, float("nan"), "\x1b[2J", "", b"x", "x" * 10_000])
     entries = st.dictionaries(st.sampled_from(keys) | junk, values | junk, max_size=4)
     return st.one_of(entries, entries.map(list), junk)
@@ -185,7 +189,10 @@ def test_malformed_counts_from_a_peer_never_break_the_report(tables: object, hos
 async def member_and_host(
     ca: Authority | None = None,
 ) -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
-    """Start the member n1 and the non-member h1, and wait until each hosts half of the rooms' shards."""
+    """Start the member n1 and the non-member h1, and yield them once they share the `Room` actor type equally.
+
+    If `ca` is given, they use TLS with certificates that it issues.
+    """
     member = node(size=1, node_id="n1", tls=ca and ca.issue("n1"))
     host_rooms(member)
     async with member:

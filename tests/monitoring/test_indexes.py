@@ -52,9 +52,7 @@ class Indexed(User):
 
 
 class Changed(User):
-    """A version of `User` whose index `by_email` lowercases the addresses, but keeps the name it has in
-    `Indexed`.
-    """
+    """A version of the actor `Indexed` whose index method `by_email` now lowercases, but was not renamed."""
 
     @casty.unique_index
     def by_email(self) -> list[tuple[str]]:
@@ -68,7 +66,7 @@ class Renamed(User):
 
 
 class Failing(User):
-    """A version whose index method raises an exception that quotes `EMAIL`, for the actors that have it."""
+    """A version of `User` whose index method raises an error that quotes the address, if that is `EMAIL`."""
 
     @casty.unique_index
     def by_email(self) -> list[tuple[str]]:
@@ -97,7 +95,10 @@ async def start(cluster: Cluster, kind: type[User], *emails: str, **options: Any
 
 
 async def restart(deploy: Deploy, kind: type[User], node_id: str) -> bool:
-    """Restart a member with another version, and return whether `casty status --restarted` succeeds."""
+    """Restart a member with `kind` as its "user" actor class, and return whether the deploy may continue.
+
+    This is the decision that `casty status --restarted` makes.
+    """
     await deploy.roll(users(kind), node_id)
     async with asyncio.timeout(60):
         report = await wait_for_restart(deploy.system, node_id, "")
@@ -259,7 +260,10 @@ async def test_a_deploy_stops_if_an_index_method_was_changed_but_not_renamed(
 
 @asynccontextmanager
 async def stuck_member(directory: Path) -> AsyncIterator[DistributedActorSystem]:
-    """Start a member with one complete index, and another whose build is stuck at the user `KEY`."""
+    """Start and yield a single member whose index `by_domain` is complete, while `by_email` cannot be built.
+
+    The build of that unique index is stuck at the user `KEY`, whose email address is a duplicate.
+    """
     system = node(size=1, node_id="n1", persistence_dir=directory)
     system.replicate("user", User)
     async with system:

@@ -1,4 +1,8 @@
-"""MONITOR-2: with browsing on, any member's web page lists recent failures, and nobody else learns of them."""
+"""Tests of the dashboard's list of recent failures of messages and jobs (MONITOR-2).
+
+Failures may contain application data, so they are recorded and shown only with `serve_http(browse=True)`, and
+sent only to members.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,7 @@ async def bank() -> AsyncIterator[list[DistributedActorSystem]]:
 
 
 def enable_browsing(*systems: DistributedActorSystem) -> None:
-    """Record failures as `serve_http(browse=True)` does, which cannot run in virtual time."""
+    """Make `systems` record recent failures, as `serve_http(browse=True)` does, but without opening a port."""
     for system in systems:
         node_of(system).failure_log.is_enabled = True
 
@@ -174,10 +178,9 @@ async def test_a_member_lists_every_kind_of_failure_wherever_it_happened() -> No
 
 @pytest.mark.extended
 async def test_only_members_learn_of_failures_and_never_from_a_status() -> None:
-    """MONITOR-2: A member with browsing on gives its failures only to current members, and never in status or
-    traffic.
+    """MONITOR-2: A member sends its recent failures only to current members, and only with `browse=True`.
 
-    The tests of roles and limited certificates cover the other kinds of callers.
+    They never appear in its replies to requests for status or traffic counters.
     """
     async with bank() as (leader, follower, _), client(leader, node_id="outsider") as outsider:
         await meshed(leader, outsider)
@@ -319,8 +322,9 @@ def test_a_malformed_failure_is_rejected(change: dict[str, object]) -> None:
 @pytest.mark.real_time
 @pytest.mark.extended
 async def test_details_need_browsing_on_both_members() -> None:
-    """MONITOR-2: A failure is shown only if browsing is on both where it happened and on the HTTP port that is
-    asked.
+    """MONITOR-2: A dashboard shows a failure only if it is served with `browse=True`.
+
+    The member on which the failure happened must have had that option too.
     """
     async with bank() as (leader, follower, _):
         closed_port = await follower.serve_http(0)

@@ -1,4 +1,7 @@
-"""The HTTP port reveals actor keys only with browsing on, and its pages cannot be framed."""
+"""Tests that a node's HTTP endpoints reveal actor keys only with `serve_http(browse=True)`.
+
+They also show that no other site can put the dashboard in a frame.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class User(ReplicatedActor[str]):
 
 
 class NextUser(ReplicatedActor[str]):
-    """A later version of `User`, which cannot read its state."""
+    """A later version of `User` that cannot read the state that `User` stored."""
 
     __qualname__ = User.__qualname__
 
@@ -61,7 +64,10 @@ async def paths_with_key(port: Address) -> set[str]:
 
 
 async def assert_key_needs_browsing(system: DistributedActorSystem, paths: set[str]) -> None:
-    """Check that the key appears on at least these paths with browsing on, and on none with browsing off."""
+    """Assert that the actor key `KEY` appears on at least the URL `paths` if served with `browse=True`.
+
+    Without that option, it must appear on no page.
+    """
     assert await paths_with_key(await system.serve_http(0, browse=True)) >= paths
     assert await paths_with_key(await system.serve_http(0)) == set()
 

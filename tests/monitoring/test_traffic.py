@@ -108,7 +108,10 @@ def test_an_oversized_reply_is_truncated() -> None:
 
 
 def reading(boot: str, time: float, messages: int) -> dict[str, Any]:
-    """Return the traffic of a node on which every tenth message fails, and every commit takes 4 ms."""
+    """Return one node's fake traffic counters, in which every tenth message failed and each commit took 4 ms.
+
+    `boot` identifies the run of the node's process, so a new value means a restart.
+    """
     counters = {"messages": messages, "failures": messages / 10, "commits": messages}
     return {"boot": boot, "time": time, **counters, "commit_seconds": messages * 0.004, "classes": {}}
 

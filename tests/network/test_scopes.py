@@ -66,7 +66,10 @@ type LedgerMessage = str | History | Done[ListedJob] | Done[UnlistedJob]
 
 
 class Ledger(ReplicatedActor[LedgerMessage]):
-    """An actor that records its messages and job results. "pay" also asks a payment and enqueues both jobs."""
+    """An actor that records its string messages and job results, and replies with the list so far.
+
+    On "pay", it also asks the actor "payment/1", and enqueues a `ListedJob` and an `UnlistedJob`.
+    """
 
     def __init__(self) -> None:
         self.seen: list[str] = []
@@ -170,9 +173,9 @@ class Crafter:
         return status, data
 
     async def is_request_denied(self, kind: str, address: str, value: object) -> bool:
-        """Send a request, and return whether the certificate's scope denied it.
+        """Send a request, and return whether the limits in the client's certificate caused a refusal.
 
-        Check the refusal counter too.
+        Assert that the server's count of refusals rose by one if so, and otherwise did not change.
         """
         before = refusals(self._system)
         _, data = await self.request(kind, address, value)
@@ -181,7 +184,10 @@ class Crafter:
         return is_denied
 
     async def is_ask_denied(self, actor: str, message: object) -> bool:
-        """Send an ask, and return whether the certificate's scope denied it. Check the refusal counter too."""
+        """Send an ask frame, and return whether the limits in the client's certificate caused a refusal.
+
+        Assert that the server's count of refusals rose by one if so, and otherwise did not change.
+        """
         before = refusals(self._system)
         answer = await self.peer.ask(actor, message)
         is_denied = LIMITED_TO in str(answer) and "not_permitted" in str(answer).lower()
@@ -356,10 +362,10 @@ async def test_a_limited_client_uses_what_is_listed_and_nothing_else(ca: Authori
 
 
 async def test_a_refusal_reveals_nothing_about_the_actor(ca: Authority) -> None:
-    """HELLO-18: The refusals for an actor outside the certificate's scope are the same before and after it
-    changes.
+    """HELLO-18: A client learns nothing from the refusals for an actor that its certificate does not list.
 
-    Neither an observer's version nor load shedding may reveal what the actor did.
+    They are identical before and after the actor handles a message, even for an `observe` request that gives
+    the version it last saw, or a message that reuses an idempotency key.
     """
     async with leader(ca) as n1, crafting(n1, limited(ca)) as crafter:
 
@@ -406,10 +412,10 @@ async def test_a_limited_certificate_cannot_run_a_node(ca: Authority) -> None:
 
 
 async def test_a_dialed_peer_does_not_become_a_node_by_calling_itself_light(ca: Authority) -> None:
-    """HELLO-18: A node rejects a server with a limited certificate, even if its hello claims that it is a
-    client.
+    """HELLO-18: A node refuses a server that it dials if the server's certificate is limited to some actors.
 
-    The flag `light` counts only on an incoming connection.
+    This holds even if the server claims to be a client, by setting the flag `light` in its handshake. That flag
+    counts only on an incoming connection.
     """
     accepted: asyncio.Queue[Peer] = asyncio.Queue()
     server = await asyncio.start_server(

@@ -1,4 +1,7 @@
-"""A failed remote ask reports the effect "no" only if its message had no effect (MSG-14)."""
+"""Tests of the `effect` attribute of errors, which says whether a failed ask took effect (MSG-14).
+
+It is "yes", "no" or "maybe", and may be "no" only if the message certainly had no effect.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,9 @@ class Relay(Actor[str]):
 
 @pytest.mark.parametrize("caller", ["a", "b"])
 async def test_only_an_ask_that_was_still_queued_has_no_effect(caller: str) -> None:
-    """[MSG-14] [ACTOR-9] When an actor stops, a queued ask fails with the effect "no", and a handled but
-    unanswered one with "maybe".
+    """[MSG-14] [ACTOR-9] When an actor stops, the error for an ask that was still queued has `effect == "no"`.
 
-    Local and remote callers get the same effects.
+    An ask that it had handled but not answered gets "maybe". This holds for local and remote callers.
     """
     async with pair() as (a, b):
         await a.spawn(Leaver, name="leaver")
@@ -52,8 +54,9 @@ async def test_only_an_ask_that_was_still_queued_has_no_effect(caller: str) -> N
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_effect_of_a_nested_ask_does_not_reach_the_outer_caller() -> None:
-    """[MSG-14] If a handler fails because its own ask had no effect, its caller still gets the
-    effect "maybe".
+    """[MSG-14] If a handler fails because its own ask was not handled, its caller is told that it may have run.
+
+    The inner error's `effect` is "no", but the caller's must be "maybe".
     """
     async with pair() as (a, b):
         await a.spawn(Relay, name="relay")
@@ -75,8 +78,9 @@ async def test_effect_of_a_nested_ask_does_not_reach_the_outer_caller() -> None:
     ],
 )
 def test_absent_or_unknown_effect_means_maybe(code: str, field: str | None, effect: str) -> None:
-    """[MSG-14] An error response whose `effect` field is absent or unrecognized decodes with the effect
-    "maybe".
+    """[MSG-14] An error response whose `effect` field is absent or invalid means that the call may have run.
+
+    So does an unknown error code, whereas BAD_REPLY always means that it ran.
     """
     error: CastyError = decode_error(AskResponse(1, code=code, effect=field), NodeId("a"))
     assert error.effect == effect

@@ -1,4 +1,7 @@
-"""The `$actors` service: its limit on pending watches, and the requests that it refuses."""
+"""Tests of `$actors`, the internal actor through which other nodes watch a node's actors for termination.
+
+They cover its limit on pending watches, and the requests that it refuses.
+"""
 
 from __future__ import annotations
 

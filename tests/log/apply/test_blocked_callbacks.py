@@ -1,4 +1,7 @@
-"""An apply or snapshot callback that does not return is named in a warning and in the timeouts it causes."""
+"""Tests that warnings and timeout errors name an application's callback that does not return.
+
+The callbacks are those that apply a log entry, take a snapshot or restore one.
+"""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class SlowStores:
         self._stall = stall
 
     async def start(self) -> None:
-        """Start three members led by n1. Each has a snapshot and a later entry, and the total is 2."""
+        """Start three members led by n1, and increment a counter before and after they take snapshots."""
         self.system = await self._cluster.start(3, self._set_up, kept_entries=0)
         await self.system.transfer_leadership("n1")
         await self.add()
@@ -56,9 +56,7 @@ class SlowStores:
         return await self.system.ref("counter", Counter).ask(1, timeout=timeout)
 
     async def restart_stalled(self, *nodes: str) -> None:
-        """Kill the members and restart them with stalled stores, so that they stay in the middle of their
-        replay.
-        """
+        """Kill and restart `nodes`, which then hang while they load their data until removed from `stalled`."""
         computers = self._cluster.computers
         self.stalled.update(nodes)
         for node in nodes:

@@ -1,4 +1,4 @@
-"""`try_row_embedded` deploys one row of the schema change table to an embedded node, and rolls it back."""
+"""Helpers that deploy a schema change from the manual to the `shop` example in embedded mode, and undo it."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.project.deploys.versions import Version
 
 
 async def try_row_embedded(row: Row, folder: Path, note: Callable[[str], object]) -> Result:
-    """Deploy one schema change from the manual's table to an embedded node, and roll it back.
+    """Deploy the schema change `row`, from a table in the manual, to the embedded `shop` example, and undo it.
 
     Return whether the deploy and the rollback each worked or were refused. `row` must not be a change that the
     table lists as harmful. `note` receives the text of each refusal.
 
-    Raise CheckError if a refused start changes the store, if the shop's books are wrong after any start, or if
-    the row's remedy does not work.
+    Raise CheckError if a refused start changes the stored data, if the shop's records are wrong after any
+    start, or if the table's remedy for a refusal does not work.
     """
     shop = _EmbeddedShop(row.past or row.old, folder, note)
     await shop.open()
@@ -41,7 +41,7 @@ async def try_row_embedded(row: Row, folder: Path, note: Callable[[str], object]
 
 
 class _EmbeddedShop(Deployment):
-    """The shop and its worker in one process, which is stopped between the steps of a trial."""
+    """The `shop` example and its job worker on an embedded node, restarted for each step of a deploy."""
 
     def __init__(self, version: Version, folder: Path, note: Callable[[str], object]) -> None:
         self._version = version

@@ -1,4 +1,4 @@
-"""A fake payment provider and carrier for the shop, which record what they do in its books."""
+"""A fake payment provider and parcel carrier for the `shop` example, which record each payment and parcel."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ OVERSIZED: Final[dict[str, object]] = {
 
 
 class Subject(casty.ReplicatedActor[Any]):
-    """Runs the function `script` in a transaction when it receives "run"."""
+    """An actor with an index and a `Table`, which calls `Subject.script(self, ctx)` when it receives "run"."""
 
     script: Any = None
 
@@ -85,9 +85,10 @@ async def run(system: casty.DistributedActorSystem, script: Callable[[Subject, A
 
 
 def calls_for(actor: Subject, ctx: Any) -> dict[str, Call]:
-    """Return a function for each parameter that `receive` can pass a value to, by method and parameter.
+    """Return one function for each parameter of the API that a replicated actor can use in `receive`.
 
-    Messages, replies and rows are left out: they are only serialized, which the time limit interrupts.
+    Each function passes its argument as that parameter, and has a key such as "page limit". Messages, replies
+    and table values are left out: they are only serialized, which the transaction's time limit can interrupt.
     """
     entries = ctx.index("subject", Subject.by_anything)
     ref = ctx.ref("subject/2")

@@ -26,7 +26,7 @@ class Delete(casty.Request[None]):
 
 @dataclass(frozen=True)
 class Run(casty.Request[Any]):
-    """Makes `Directory` run the function `scripts[name]` in a transaction, and reply with its result."""
+    """A request that makes the `Directory` actor call `scripts[name](ctx)`, and reply with the result."""
 
     name: str
 

@@ -144,7 +144,7 @@ async def test_embedded_waits_for_the_build_or_explains_why_it_is_stuck(
 
 
 class ShoutingPerson(UniquePerson):
-    """A version that converts the stored addresses to upper case."""
+    """A version of `UniquePerson` whose `migrate` method converts the stored email address to upper case."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -203,7 +203,7 @@ async def test_a_build_continues_across_a_failover_beside_writes(
 
 
 def _one_step(step: Any) -> Any:
-    """Slow a build down to one step per tick."""
+    """Wrap the method that runs one step of an index build, so that the build pauses after every step."""
 
     def run_once(self: object) -> bool:
         step(self)
@@ -214,10 +214,10 @@ def _one_step(step: Any) -> Any:
 
 @pytest.mark.extended
 async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster) -> None:
-    """[ACTOR-89], [ACTOR-118] `casty actors set` and `delete` update the indexes, and `set` refuses a
-    duplicate.
+    """[ACTOR-89], [ACTOR-118] `casty actors set` and `casty actors delete` keep the indexes up to date.
 
-    A value that an index cannot hold needs `--force`, and makes the index unreadable until it is fixed.
+    `set` refuses a duplicate in a unique index, even with `--force`. It accepts a value that an index cannot
+    hold only with `--force`, and that index is then unreadable until the value is fixed.
     """
     system = await cluster.start(3, App(UniquePerson))
     for key in "123":
@@ -245,10 +245,9 @@ async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster)
 
 @pytest.mark.extended
 async def test_writes_during_a_build_are_checked_against_the_existing_entries(cluster: Cluster) -> None:
-    """[ACTOR-119] An incomplete unique index already refuses writes and repairs that duplicate one of its
-    entries.
+    """[ACTOR-119] A unique index that is still being built refuses duplicates of the entries added so far.
 
-    The build is stuck at person/3, so it covers only the first two actors.
+    This applies to messages and to `casty actors set`, unless the command leaves an old duplicate as it was.
     """
     app = App(Person)
     system = await cluster.start(1, app)

@@ -22,7 +22,10 @@ NAMES = ("ada", "bob", "cy", "dee")
 
 
 def token_of(name: str) -> str:
-    """Return the indexed value for a name. No actor stores it, so any copy in a file came from an index."""
+    """Return the hash that the indexes store for the user `name`.
+
+    No actor stores the hash, so any copy of it in a file came from an index.
+    """
     return hashlib.sha256(name.encode()).hexdigest()
 
 
@@ -71,12 +74,12 @@ class Ballast(ReplicatedActor[bytes]):
 
 
 async def set_name(system: DistributedActorSystem, number: int, name: str | None) -> None:
-    """Create, rename or delete a user, whichever class the system has for it."""
+    """Set the name of the actor `user/<number>`, creating it if necessary, or delete it if `name` is None."""
     await system.ref(f"user/{number}").ask(name, timeout=BOUND)
 
 
 class Members:
-    """Three members with real data directories, which can be restarted with another class of user."""
+    """Three members with real data directories, which can be restarted with another version of `User`."""
 
     def __init__(self, folder: Path, *, is_paged: bool) -> None:
         self.is_paged = is_paged
@@ -127,7 +130,10 @@ class Members:
         assert {file.parent.name for file in self._folder.rglob("checked")} == MEMBERS
 
     def files_with(self, name: str, pattern: str = "*") -> list[Path]:
-        """Return the files that contain the indexed value for a name, relative to the members' folder."""
+        """Return the files matching `pattern` that contain the index entry of the user `name`.
+
+        The paths are relative to the folder that holds all members' data directories.
+        """
         found = []
         for file in self._folder.rglob(pattern):
             try:
@@ -138,7 +144,7 @@ class Members:
         return found
 
     def holders(self, name: str, pattern: str = "*") -> set[str]:
-        """Return the members that have the indexed value for a name in a file."""
+        """Return the members on which a file matching `pattern` contains the index entry of user `name`."""
         return {file.parts[0] for file in self.files_with(name, pattern)}
 
 
@@ -194,7 +200,8 @@ async def test_no_file_has_a_value_of_a_dropped_index(members: Members) -> None:
 async def test_no_file_has_a_value_of_a_half_built_index(members: Members, obstacle: str) -> None:
     """[ACTOR-92] `casty erase` removes deleted values from an index whose build is stuck at the last user.
 
-    That user's value must not appear in `checked`, the compatibility check's result file, either.
+    That user's value does not appear in `checked`, the compatibility check's result file, either. Once the
+    index is dropped, another erasure removes all of its values.
     """
     async with members.running(User) as system:
         await members.add_users(system, *NAMES, obstacle)

@@ -32,10 +32,10 @@ def schema_with(indexes: Mapping[str, bool] | None) -> Schema:
 
 
 def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> None:
-    """PEER-16: A member's encoded schema lists a class's indexes in an optional last field, and decodes
-    unchanged.
+    """PEER-16: The description of its classes that a member sends to its peers lists their indexes last.
 
-    A class without indexes differs from one whose indexes are unknown.
+    The field is optional, and survives encoding and decoding. An empty one means "no indexes", and a missing or
+    malformed one means "unknown".
     """
     cases: list[tuple[dict[str, bool] | None, list[object]]] = [
         (None, []),
@@ -52,10 +52,10 @@ def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> No
 
 
 def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None:
-    """[ACTOR-118], REPLICA-19: `may_drop` allows dropping an index only if a majority of voters lacks it.
+    """[ACTOR-118], REPLICA-19: `may_drop` lets a leader drop an index only if a majority of voters lacks it.
 
-    A voter that is not ready counts only if no voter may still maintain the index. The test tries all clusters
-    of up to four voters whose leader lacks the index.
+    If some voter may still declare the index, only voters that have passed their startup check count toward
+    that majority. The test tries all clusters of up to four voters.
     """
     lacking = Voter(schema_with({}), is_ready=True)
     shared = Voter(schema_with({"by_email": False}), is_ready=True)
@@ -217,10 +217,10 @@ class EmailPerson(Person):
 
 @pytest.mark.extended
 async def test_a_leader_without_a_successor_refuses_writes_and_repairs(cluster: Cluster) -> None:
-    """[ACTOR-118] A leader that lacks an index refuses writes and repairs until a member with all indexes
-    returns.
+    """[ACTOR-118] A leader whose code lacks an index that the majority declares refuses to change its actors.
 
-    A majority declares each index, but the only member that has both is down.
+    The only member that declares all indexes, and so could take over, is down. Messages and `casty actors set`
+    are refused until it returns.
     """
     kinds: dict[str, type[Person]] = dict.fromkeys(NAMES, UniquePerson)
     system = await cluster.start(3, lambda member: member.replicate("person", kinds[str(member.node_id)]))

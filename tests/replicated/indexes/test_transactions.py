@@ -393,8 +393,9 @@ class Ranked(UniquePerson):
 
 
 async def test_a_row_is_a_valid_cursor_however_the_entries_are_annotated(cluster: Cluster) -> None:
-    """[ACTOR-121] A row from `page` works as `after` for entries that are named tuples, unions or of variable
-    length.
+    """[ACTOR-121] A row that `page` returned works as its cursor `after`, however the index is annotated.
+
+    The test covers entries that are named tuples, unions of tuples, and tuples of variable length.
     """
     system = await cluster.start(1, App(Ranked))
     await update(system, 1, "a")
@@ -467,8 +468,9 @@ async def test_an_invalid_method_is_rejected_where_it_is_declared(cluster: Clust
 
 
 async def test_the_stored_keys_have_the_specified_layout(cluster: Cluster) -> None:
-    """REPLICA-18: An index's state, entry and per-actor entry list are stored under the specified keys and
-    encodings.
+    """REPLICA-18: An index is stored under exactly the keys, and with the encodings, that the spec gives.
+
+    The test checks the index's build state, one entry, and the list of entries that one actor has in it.
     """
     system = await cluster.start(1, App(SharingPerson))
     await update(system, "k", "a")

@@ -1,4 +1,7 @@
-"""When a member answers a query without waiting for a read barrier."""
+"""Tests that queries see all earlier writes, although a cluster's only voter skips the read barrier.
+
+A read barrier is the step in which a member makes sure that it has applied every committed write.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def declare(system: DistributedActorSystem) -> None:
 async def test_only_a_sole_voter_skips_the_read_barrier(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int, needs_barrier: bool
 ) -> None:
-    """[READ-2] Queries wait for a read barrier in a cluster of two, but not in a cluster of one.
+    """[READ-2] Before a query, a member confirms that its data is current, unless it is the only voter.
 
     Either way, a query sees every write that was acknowledged before it.
     """

@@ -22,7 +22,7 @@ def opened(directory: Path) -> CheckFile:
 async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96] A save that is cut off at any point leaves a file that reads as the old or the new record.
+    """[ACTOR-96] A power failure while a `CheckFile` is being saved leaves either its old or its new content.
 
     Between two syncs, the header and the rest of the file may reach the disk in either order.
     """
@@ -52,10 +52,9 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
 
 
 async def test_unreadable_keys_of_0_5_are_kept_only_as_checksums(tmp_path: Path) -> None:
-    """[ACTOR-96] Keys in a file from Casty 0.5 are read as checksums, and the next save removes them from the
-    file.
+    """[ACTOR-96] The keys of unreadable records that Casty 0.5 listed in a `CheckFile` are loaded as checksums.
 
-    The keys may be personal data.
+    The next save removes the keys themselves from the file, because they may be personal data.
     """
     key = b"auser/ann@example.com"
     checkpoint = pack(["0.5/3", b"storage", 7, [{}, {}, {}], b"revision", True, {}, [[], [key]]])

@@ -104,8 +104,10 @@ async def test_last_version_that_passed_always_starts(tmp_path: Path) -> None:
 
 
 async def test_directory_without_saved_fingerprints_samples_every_type(tmp_path: Path) -> None:
-    """[ACTOR-96] If the file of earlier check results is missing, as after a restore, the check samples every
-    actor type.
+    """[ACTOR-96] A version that cannot read the stored actors is refused even if earlier checks left no record.
+
+    The file `checked` is missing, as after a restore, so the node tries to read some actors of every type. A
+    compatible version still starts.
     """
     await run_embedded(tmp_path, User, "user/a")
     (tmp_path / "checked").unlink()
@@ -117,10 +119,10 @@ async def test_directory_without_saved_fingerprints_samples_every_type(tmp_path:
 async def test_version_that_the_sample_let_through_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96] A version that started because the check's sample missed an unreadable record can also start
-    again.
+    """[ACTOR-96] A version that has started once can start again, although some stored actors are unreadable.
 
-    By then, it may have written records that the previous version cannot read.
+    The startup check reads only some records, and missed these the first time. By now, the version may have
+    written records that the previous one cannot read.
     """
     await run_embedded(tmp_path, User, "user/a")
     with monkeypatch.context() as patch:

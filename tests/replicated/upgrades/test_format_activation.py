@@ -34,7 +34,10 @@ def previous_release(system: DistributedActorSystem) -> None:
 
 @pytest.fixture(autouse=True)
 def _hide_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the classes of other tests. The leader would record their name collisions, as its first write."""
+    """Keep the leader from noticing that classes defined by other tests share a name.
+
+    It would store that fact, and this write would upgrade the store format before the test expects it.
+    """
     monkeypatch.setattr("casty.values.relocation.Relocations.local_collisions", lambda self: {})
 
 
@@ -44,9 +47,9 @@ async def formats_of(cluster: Cluster) -> set[int]:
 
 
 async def test_only_a_write_activates_and_in_a_batch_of_its_own(cluster: Cluster) -> None:
-    """[ACTOR-106], FORMAT-2: The first actor write activates store format 5, in a separate batch.
+    """[ACTOR-106], FORMAT-2: The first write to an actor upgrades the stored data to format 5.
 
-    Elections and commands do not.
+    The upgrade is committed first, by itself. Elections and `append_command` do not trigger it.
     """
 
     def with_callback(system: DistributedActorSystem) -> None:

@@ -1,4 +1,4 @@
-"""Events that disturb an archive with a single owner, and the checks that archiving keeps up."""
+"""Simulation events that disturb one cluster's continuous backup, and the checks that the backup keeps up."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ def disturb_bucket(world: World) -> None:
 
 
 def require_archived(world: World) -> None:
-    """Make the bucket healthy, and require that it soon holds all commands that its cluster has committed."""
+    """End the simulated bucket's faults, and require that the backup soon has every command committed so far.
+
+    The commands are those of the cluster that is currently entitled to write to the archive.
+    """
     model = world.archive
     owner = model.timeline.owner
     model.storage.conditions = bucket.HEALTHY
@@ -64,7 +67,7 @@ def require_archived(world: World) -> None:
 
 
 def write_until(world: World, guarantee: str, condition: Callable[[], object], evidence: str) -> None:
-    """Write to the main cluster until `condition` holds.
+    """Keep writing to the cluster that the clients use until `condition` holds.
 
     After `LIVENESS_SECONDS`, fail the simulation with the name `guarantee` and the explanation `evidence`.
     """
@@ -77,17 +80,17 @@ def write_until(world: World, guarantee: str, condition: Callable[[], object], e
 
 
 def require_service(world: World) -> None:
-    """Require that the archive catches up, and that restores from it are exact."""
+    """Require that the continuous backup catches up, and that each restore from it is exact or refuses."""
     require_archived(world)
     archive_restores.audit(world)
 
 
 @contextlib.contextmanager
 def losing_nothing(world: World) -> Generator[None]:
-    """Require that the archive holds all commands after the block, which shuts down all members gracefully.
+    """Wrap a graceful shutdown of all members, and require that every committed command is then archived.
 
-    The exception is a loss that a member reports. Compaction never waits for the archive, and without a
-    majority the leader cannot take a new backup.
+    A loss is tolerated only if a member has compacted its log past the archive's end, and the loss was logged.
+    Compaction never waits for the archive, and without a majority the leader cannot take a new backup.
     """
     rafts = [node_parts(node.started).raft_host.raft for node in world.running(world.members)]
     first_line = len(world.trace)
@@ -156,7 +159,10 @@ def archiver_failovers(world: World) -> None:
 
 
 def erasure(world: World) -> None:
-    """Erase deleted data, which compacts the log even if the bucket is too slow to archive it first."""
+    """Run `casty erase` twice under traffic, which compacts the log even if it is not archived yet.
+
+    If no faults are being injected, also require that a third erasure archives the log first.
+    """
     for _ in range(2):
         _start_burst(world)
         world.wait(world.rng.uniform(0, 1))
@@ -259,10 +265,10 @@ def _run_with_wrong_clock(world: World) -> None:
 
 
 def clock_jump(world: World) -> None:
-    """Set all members' clocks ahead by more than the retention period, once or twice, and correct them.
+    """Set all members' clocks ahead by more than the backups' retention period, and then correct them.
 
-    The cluster's time stays ahead. The newest backups must survive, and a restore to a true time must not
-    silently leave out the changes that are dated too late.
+    The cluster's timestamps never go back, so later changes are dated in the future. The newest backups must
+    survive, and a restore to a real time must include the changes made by then, or refuse.
     """
     model = world.archive
     health.require_service(world)

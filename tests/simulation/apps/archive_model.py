@@ -1,4 +1,4 @@
-"""What an operator expects of the archive, checked as each write and deletion reaches the simulated bucket.
+"""A model of the backup archive, against which each write and deletion in the simulated bucket is checked.
 
 A chain is a full backup and the log segments that follow it. The owner is the one cluster that may write to the
 archive. The model knows the owner from the operator's actions, and not from the records in the bucket.
@@ -105,7 +105,7 @@ class ArchiveModel:
         return self.timelines[-1]
 
     def new_history(self, snapshot_data: bytes) -> CommittedHistory:
-        """Return an object that tracks the committed log of a new cluster, which starts from a snapshot."""
+        """Return a new record of committed log entries, for a cluster restored from `snapshot_data`."""
         return CommittedHistory(f"cluster {len(self.timelines) + 1}", snapshot_data)
 
     def list_archive(self) -> Listing:
@@ -233,7 +233,10 @@ class ArchiveModel:
 
 
 class MemberBucket(RemoteBucket):
-    """A member's client for the bucket, which reports the member's commits and writes to the model."""
+    """A member's client for the backup bucket, which has `ArchiveModel` check each write and deletion.
+
+    It also checks that only committed entries are uploaded, and that no stored object ever changes.
+    """
 
     def __init__(self, world: World, process: Process, history: CommittedHistory) -> None:
         super().__init__(world.archive.storage, process)
@@ -244,7 +247,7 @@ class MemberBucket(RemoteBucket):
         process.open_bucket = lambda url: self
 
     def watch(self, system: DistributedActorSystem) -> None:
-        """Record the entries that `system` applies."""
+        """Record each log entry that `system` applies, so that uploads can be checked against it."""
         host = node_parts(system).raft_host
 
         def apply(apply: Callable[[Committed], object], item: Committed) -> object:

@@ -1,7 +1,7 @@
-"""Simulation events in which another cluster takes over an archive, or tries to write to it.
+"""Simulation events in which a second cluster takes over a backup archive, or tries to write to it.
 
-Production is the cluster that the clients use. Each event ends with it as the archive's only owner, after the
-repair that its own error recommends.
+"Production" is the cluster that the clients use. After each event, it is again the only cluster that may write
+to the archive, if necessary through the `--take-over` command that its error message recommends.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ def _production(world: World) -> list[DistributedActorSystem]:
 
 
 def _require_advice(world: World) -> OwnerId:
-    """Require that production soon reports that it needs a take-over, and return the id that it advises."""
+    """Require that the production cluster soon reports that it may no longer write to its backup archive.
+
+    Return the id in the `--take-over` command that the error recommends.
+    """
     world.archive.storage.conditions = bucket.HEALTHY
     guarantee = "a cluster reports that the archive is not its own"
     write_until(world, guarantee, lambda: _advised_owner_ids(_production(world)), "no member does")
@@ -54,9 +57,9 @@ def _require_advice(world: World) -> OwnerId:
 
 
 def _repair(world: World) -> None:
-    """Run the `--take-over` command that the production cluster's error recommends.
+    """Give the backup archive back to the production cluster, as its error's `--take-over` command would.
 
-    Require that archiving then resumes without a restart.
+    Require that archiving then resumes, and the error ends, without a restart.
     """
     world.archive.take_over(_require_advice(world))
     require_archived(world)
@@ -108,9 +111,9 @@ def _require_no_empty_cluster(world: World) -> None:
 
 
 def copied_directory(world: World) -> None:
-    """Run a second cluster on a copy of the members' files.
+    """Run a second cluster on a copy of the members' files, with the same backup archive.
 
-    It must report that the archive is not its own, and the original cluster must keep archiving.
+    It must report that it may not write to the archive, and the original cluster must keep archiving.
     """
     require_archived(world)
     # A follower records its directory id when it starts, and otherwise up to an hour after a take-over.
@@ -128,9 +131,10 @@ def copied_directory(world: World) -> None:
 
 
 def cloned_volumes(world: World) -> None:
-    """Run a second cluster on clones of the members' disks, with the same archive as production.
+    """Run a second cluster on exact clones of the members' disks, so that both write to one backup archive.
 
-    One of the two clusters must record in the archive that their logs conflict.
+    One of the two must record in the archive that their logs conflict. The original then takes the archive
+    back.
     """
     model = world.archive
     require_archived(world)

@@ -84,9 +84,9 @@ def require_latest_state(world: World) -> None:
 
 
 def require_no_stale_state(world: World, time: int, last: int) -> None:
-    """Require that a restore to `time` either refuses, or includes the log entry at index `last`.
+    """Require that a restore to `time` (Unix milliseconds) refuses, or includes the log entry at index `last`.
 
-    That entry was committed by `time` according to the real clock, whatever the members' clocks said.
+    The caller knows that the entry was committed by then, whatever the members' clocks said.
     """
     try:
         restored = _restore(world.spare, world.archive.storage.contents, Target(until=time))
@@ -119,7 +119,11 @@ def choose_recent_target(world: World) -> Target:
 def restore_new_cluster(
     world: World, target: Target, node_id: str, *, take_over: bool, host: Host | None = None
 ) -> tuple[Restored, CommittedHistory]:
-    """Run `casty restore`, by default on the spare machine. Return its result and the new cluster's history."""
+    """Restore the archive to `target` as `casty restore` does, on `host` or else an idle spare machine.
+
+    Check the restored state, and return the data directory with a new record for that cluster's commits. With
+    `take_over`, the new cluster becomes the one that may write to the archive.
+    """
     model = world.archive
     restored = _restore(host or world.spare, model.storage.contents, target, node_id, take_over=take_over)
     _require_exact(world, target, restored)
@@ -192,9 +196,9 @@ def _selected_chains(world: World, target: Target) -> list[StoredChain]:
 
 
 def _check(world: World, target: Target) -> Restored | None:
-    """Restore to `target`, check that the state is exact, and return the result.
+    """Restore the archive to `target`, check that the state is exact, and return the data directory.
 
-    Return None if the restore refuses. That fails the simulation if the archive covers the target.
+    Return None if the restore refuses, but fail the simulation if the archive holds enough for it to succeed.
     """
     try:
         restored = _restore(world.spare, world.archive.storage.contents, target)

@@ -1,4 +1,4 @@
-"""The workload that edits and audits articles, and the operator who breaks and repairs them."""
+"""Simulated clients that edit `Article` actors and check their indexes, and an operator who repairs them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ BODY_BYTES = 1500
 
 
 async def articles(node: Node, rng: Random) -> None:
-    """Make random calls, and sometimes act as an operator, so that index builds overlap with every event."""
+    """Keep starting random edits of articles and checks of their indexes, until the simulation's workload ends.
+
+    Sometimes also change articles as an operator would, which can block or unblock an index build.
+    """
     world = node.world
     while world.is_working:
         start_call(node, rng)
@@ -178,7 +181,10 @@ async def repair_at_random(node: Node, rng: Random) -> None:
 
 
 async def fix_invalid_articles(node: Node, rng: Random) -> None:
-    """Remove the duplicate slugs and bad scores that block an index build, through messages or repairs."""
+    """Change or delete each article whose duplicate slug or bad score would block an index build.
+
+    Each fix is a message or an operator's command, chosen at random. One that fails is ignored.
+    """
     states = await read_all_articles(node)
     for index in index_names(()):
         for key in invalid_articles(index, states):

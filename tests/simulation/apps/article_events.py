@@ -1,4 +1,4 @@
-"""Events that drop and build the indexes of articles, and the checks that builds finish."""
+"""Simulation events that drop and build the indexes of `Article` actors, and the checks that builds finish."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ OBSERVER_SECONDS = 2.0
 
 
 def begin(world: World) -> None:
-    """Write the articles in `COLD_KEYS`, which the workload never edits."""
+    """Create the articles in `COLD_KEYS`, which the random clients never edit, at the start of a simulation."""
     world.retry_on(SERVES, world.nodes[-1], article_clients.write_cold_articles)
 
 
@@ -113,7 +113,7 @@ def _disturb_build(world: World) -> None:
 
 
 def index_rollback(world: World) -> None:
-    """Roll back to a version that lacks some indexes or a constraint, write under it, and deploy again."""
+    """Deploy a version without some index or its uniqueness, edit articles, and then undo the deploy."""
     current = world.features[world.members[0]]
     missing = world.rng.choice(([NO_SLUG_INDEX], [SHARED_SLUGS], [NO_TAG_INDEX], [NO_SLUG_INDEX, NO_TAG_INDEX]))
     world.roll_out(current.union(missing), world.members)
@@ -144,8 +144,10 @@ def index_migration(world: World) -> None:
 
 
 def index_repairs(world: World) -> None:
-    """Change articles with operator commands, and then force a score that makes an index rebuild
-    and get stuck.
+    """Change articles with `casty actors set` and `delete`, and check the indexes after each command.
+
+    Then force in a score for which an index method raises, so that the index's rebuild gets stuck, and perhaps
+    kill the leader.
     """
     host = world.nodes[-1]
     for _ in range(6):
@@ -162,10 +164,11 @@ def index_repairs(world: World) -> None:
 
 
 def stale_members(world: World) -> None:
-    """Run a version that lacks an index on a minority that tries to lead, and then on a bare majority.
+    """Deploy a version that lacks an index, first on a minority that tries to lead, then on a bare majority.
 
-    While a majority declares the unique index, no message or repair may create a duplicate, whatever the
-    faults. Once the faults stop, articles must be writable with either majority, even with the rest down.
+    While a majority declares the unique index, no message or operator command may create a duplicate, whatever
+    the faults. Once the faults stop, articles must be writable whichever version the majority runs, even with
+    the other members down.
     """
     health.require_service(world)
     require_service(world)

@@ -80,7 +80,7 @@ class Look(Query[State]):
 
 @dataclass(frozen=True)
 class Review:
-    """A message that makes the librarian apply some edits, and audit the indexes after each one."""
+    """A message that makes the `Librarian` actor apply `edits`, and check the indexes before and after each."""
 
     edits: tuple[Edit, ...]
     seed: int
@@ -89,7 +89,11 @@ class Review:
 
 @dataclass(frozen=True)
 class ReviewLater:
-    """A message that makes the librarian send itself a `Review`, through a timer or the outbox."""
+    """A message that makes the `Librarian` actor check the indexes in a later transaction.
+
+    It sends itself a `Review` without edits, with `send_after` if `uses_timer` is true, and otherwise with
+    `send`.
+    """
 
     seed: int
     uses_timer: bool
@@ -130,7 +134,7 @@ def address_of(key: str) -> str:
 
 
 def index_names(features: Collection[str]) -> list[str]:
-    """Return the names of the indexes that the version with `features` declares."""
+    """Return the names of the article indexes that exist, given an application version's feature flags."""
     names: list[str] = []
     if NO_SLUG_INDEX not in features:
         names.append("by_slug")
@@ -140,7 +144,7 @@ def index_names(features: Collection[str]) -> list[str]:
 
 
 def constraints(features: Collection[str]) -> list[str]:
-    """Return the names of the indexes that can make an edit fail in the version with `features`."""
+    """Return the names of the indexes that can reject an edit, given an application version's feature flags."""
     return [name for name in index_names(features) if name != "by_slug" or SHARED_SLUGS not in features]
 
 

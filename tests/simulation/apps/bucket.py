@@ -167,9 +167,9 @@ class RemoteBucket:
         return b"".join(chunks)
 
     def store(self, name: str, data: bytes, *, is_exclusive: bool) -> None:
-        """Write an object once its request has arrived.
+        """Store an object, at the moment when its request reaches the simulated service.
 
-        If `is_exclusive`, raise FileExistsError if it exists.
+        If `is_exclusive` is true and the object exists, raise FileExistsError instead of replacing it.
         """
         if is_exclusive:
             self._contents.create(name, data)
