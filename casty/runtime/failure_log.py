@@ -70,7 +70,7 @@ class FailureLog:
         """Formatted tracebacks by fingerprint, least recently used first."""
 
     def traceback_of(self, error: BaseException) -> str:
-        """Return `format_traceback(error)`, reusing the text of a recent identical exception.
+        """Return the formatted traceback of `error`, reusing the text of a recent identical exception.
 
         Formatting can take milliseconds, for example to suggest a name for a NameError. A bug that fails every
         message would otherwise block the event loop for long enough to cause an election.

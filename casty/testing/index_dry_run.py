@@ -1,4 +1,4 @@
-"""Tries an application's indexes on a backup, to find actors that would keep them from building (ACTOR-122)."""
+"""Simulates building indexes from a backup, to find the actors on which a real build would fail (ACTOR-122)."""
 
 from __future__ import annotations
 

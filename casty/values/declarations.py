@@ -49,9 +49,10 @@ class Declarations:
         return name in self._names
 
     def _follow_declarations(self) -> None:
-        """Add the subclasses and annotated types of all declared classes, until no new class turns up.
+        """Extend the classes that clients may send with their subclasses and annotated types, transitively.
 
-        Subclasses are looked up again on every call, because more may have been imported.
+        Subclasses are looked up again on every call, because more may have been imported. Those of general
+        library classes, such as `object` or `BaseModel`, are not added.
         """
         for cls in list(self._classes):
             self._add_subclasses(cls)

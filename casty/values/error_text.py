@@ -67,7 +67,7 @@ def _location_of(error: BaseException) -> str:
 
 
 def _is_plain_data(value: object) -> bool:
-    """Return whether a value consists only of standard types, whose reprs show no more than what was sent."""
+    """Return whether a decoded value has only standard types, whose reprs show no more than a client sent."""
     unvisited: list[Any] = [value]
     seen: set[int] = set()  # the application's code may have made a cycle
     while unvisited:

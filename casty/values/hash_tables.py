@@ -1,4 +1,4 @@
-"""Predict whether CPython can insert keys with given hashes into a dict or set in linear time. Pure.
+"""Predict whether CPython can insert keys with given hashes into a dict or set in linear time.
 
 Numbers hash predictably, so a sender can choose keys that all have different hashes and still probe the same
 long chain of slots. The only way to tell is to follow the probes, giving up once there are too many. The probe
@@ -49,7 +49,10 @@ class ProbeBudget:
         self._remaining = PROBES_MAX
 
     def charge_dict(self, keys: Sequence[object]) -> None:
-        """Deduct from the budget the collisions that inserting `keys` into a dict would cause."""
+        """Count the hash collisions in building a dict of `keys`, and raise `TooSlowError` at the limit.
+
+        The count accumulates until `reset`. Small dicts are not counted.
+        """
         if len(keys) <= SMALL_TABLE_KEYS:
             return
         hashes = list(map(hash, keys))
@@ -62,10 +65,10 @@ class ProbeBudget:
             self._simulate_inserts(hashes[:capacity], size, 1)
 
     def charge_set(self, elements: Sequence[object]) -> None:
-        """Deduct from the budget the collisions that building a set of `elements` would cause.
+        """Count the hash collisions in building a set of `elements`, and raise `TooSlowError` at the limit.
 
-        Both their given order and their order by hash count. A set is stored with its elements sorted, so
-        integers are added in another order when it is loaded.
+        Small sets are not counted. Others are simulated both in the given order and sorted by hash, because a
+        set is stored sorted, so integers are added in that order when it is loaded.
         """
         if len(elements) <= SMALL_TABLE_KEYS:
             return

@@ -47,7 +47,10 @@ class StoredNames:
         self._in_code = {stored: name for name, stored in self._stored.items()}
 
     def check(self, names: Collection[str]) -> None:
-        """Raise TypeError if `stored_as` names a field that is not in `names`, or gives two fields one name."""
+        """Raise TypeError if `casty.stored_as` renames a missing field, or two fields share a stored name.
+
+        `names` lists the class's fields, as the code calls them.
+        """
         for name, stored in self._declared.items():
             if name not in names:
                 raise TypeError(

@@ -1,7 +1,7 @@
 """Answers `observe` requests: queries that wait until their result may have changed (spec REPLICA-11).
 
-Each response carries a *version*, which identifies the state that the query read. The observer sends it back
-with its next request, which is parked until the version changes or the long poll times out.
+Each response carries a *version*, which identifies the state that the query read. The caller, or *observer*,
+sends it back with its next request. That request is held until the version changes or the wait times out.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _DIGEST_PREFIX: Final = b"#"
 
 
 class _CachedResponse(NamedTuple):
-    """A cached response to an observed query, with the keys and version of the actors that it read."""
+    """A cached response to an `observe` query, with the store keys that the query read and their version."""
 
     keys: Keys
     version: bytes
@@ -42,9 +42,9 @@ class _CachedResponse(NamedTuple):
 
 
 class ObservedQueries:
-    """Answers `observe` requests, or holds them until the actors that their query read have changed.
+    """Answers `observe` requests, which are queries that wait until the data that they read has changed.
 
-    Responses are cached, so that many observers of one query cost a single run of it.
+    Responses are cached, so that many callers that wait on the same query cost a single run of it.
     """
 
     def __init__(
@@ -59,9 +59,9 @@ class ObservedQueries:
         node.on_tick(self._clear_cache)
 
     def answer(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
-        """Answer an `observe` request, or hold it until an observed actor changes. Always return True.
+        """Answer a long-polling query, or hold it if its data has not changed since the caller's last response.
 
-        Observers with the same query and context share one response.
+        An invalid address, or a caller whose role forbids the query, is refused at once. Always return True.
         """
         number, address, message, context, known = request
         keys: Keys = (store_keys.actor_key(address),)
@@ -97,14 +97,15 @@ class ObservedQueries:
     def _version_of(self, keys: Keys) -> bytes:
         """Return a value that changes whenever any of the store keys `keys` is written.
 
-        For one key, that is its revision. For several, it is a digest that cannot equal any revision.
+        For one key, that is the revision (id) of its last write, or empty bytes if the key does not exist. For
+        several, it is a digest that cannot equal any revision.
         """
         if len(keys) == 1:
             return store_keys.version_of(self._store.data.get(keys[0]))
         return _DIGEST_PREFIX + ids.derive(keys, [self._version_of((key,)) for key in keys])
 
     def _versioned(self, keys: Keys, version: bytes, response: Response) -> _CachedResponse:
-        """Build the cache entry for an observed query's response, from its version and the keys it read."""
+        """Return a cache entry for `response`, with `version` added to its data for the caller to echo."""
         return _CachedResponse(
             keys, version, self._clock.now(), Response(response.status, pack((version, response.data)))
         )
@@ -112,9 +113,11 @@ class ObservedQueries:
     def _relay(
         self, frame: QueuedFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
     ) -> None:
-        """Pass the outcome of a forwarded query to the observer.
+        """Handle the outcome of an `observe` query that this member could not run, and may have forwarded.
 
-        We don't know which actors the query read, so the response itself is hashed into the version.
+        An exception is passed on at once, and a response only if it is new to the caller. We don't know which
+        actors the query read, so the response is identified by a hash of itself and of the queried actor's
+        `revision`.
         """
         if isinstance(outcome, Response):
             version = _DIGEST_PREFIX + ids.derive(revision, outcome)
@@ -125,16 +128,16 @@ class ObservedQueries:
             frame.respond(request.id, outcome)
 
     def _respond_if_changed(self, frame: QueuedFrame, request: ObserveRequest, cached: _CachedResponse) -> None:
-        """Send a response if its version is new to the observer, and otherwise wait for the next change."""
+        """Send `cached` to the caller, unless it already has that version. In that case, wait for a change."""
         if cached.version == request.known_version:
             self._park(frame, request, cached.keys)
         else:
             frame.respond(request.id, cached.response)
 
     def _park(self, frame: QueuedFrame, request: ObserveRequest, keys: Keys) -> None:
-        """Delay the answer to an `observe` request until one of the store keys `keys` changes.
+        """Delay the answer to an `observe` request until one of `keys` is written, or the wait times out.
 
-        If the request has already waited, answer "unchanged" instead.
+        A request waits only once. If it has already waited, answer "unchanged" instead.
         """
         if frame.may_wait:
             self._observers.add(keys, frame, request)

@@ -51,8 +51,8 @@ class QueryRunner:
         Args:
             frame: The frame that contained the query, which identifies the caller.
             query: The query to run.
-            on_outcome: Receives the answer instead if this method returns None. That is an error, or the
-                response of the member to which the query was forwarded.
+            on_outcome: Is called only if this method returns None. It receives an error, or the response of
+                another member to which the query was forwarded.
 
         Returns:
             The result. It is None if this application version cannot decode the query or its data, or if the
@@ -98,10 +98,10 @@ class QueryForwarder:
     def forward(
         self, frame: QueuedFrame, query: EncodedQuery, error: UnreadableError, done: OutcomeCallback
     ) -> bool:
-        """Forward a query to a member whose version can run it. Return False if there is none.
+        """Forward a query to a connected member whose version can run it. Return False if there is none.
 
-        `error` says what this member could not decode, and `done` receives the outcome. A query is forwarded at
-        most once, so it cannot travel in a circle.
+        `error` says what this member could not decode. `done` receives the outcome if the query is sent. A
+        query that another member forwarded is never sent on, so it cannot travel in a circle.
         """
         can_run = self._versions.can_run_predicate(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()

@@ -1,8 +1,9 @@
-"""Decides whether a follower offers to serve the reads of clients (spec CLIENT-8).
+"""Decides whether a follower tells clients that they may send their queries to it (spec CLIENT-8).
 
-A client notices a query that gets no answer. It cannot notice a stalled observer, because a follower that
-applies nothing looks exactly like one whose actors do not change. So the follower tests itself with a read
-barrier on each tick, which costs the leader the same however many clients there are.
+A client notices a query that gets no answer. But while it waits for an actor to change, a stalled follower
+looks exactly like one whose actors do not change. So the follower regularly tests itself with a read barrier:
+it asks the leader how far the log is committed, and waits until it has applied that much. This costs the leader
+the same however many clients there are.
 """
 
 from __future__ import annotations

@@ -67,9 +67,9 @@ class IndexKeys:
 
     Attributes:
         state: The key of the index's `IndexState`.
-        prefix: The prefix of all its entries and reverse entries.
-        entries: The prefix of its entries.
-        reverse_entries: The prefix of its reverse entries.
+        prefix: The prefix that `entries` and `reverse_entries` share.
+        entries: The key prefix of its entries, which map indexed values to actors.
+        reverse_entries: The key prefix of the records that list the indexed values of each actor.
     """
 
     __slots__ = ("actor_type", "entries", "name", "prefix", "reverse_entries", "state")
@@ -95,11 +95,11 @@ class IndexKeys:
         return self.entries + values + END_OF_VALUES
 
     def values_of(self, data: OrderedMap, key: str) -> list[bytes]:
-        """Return the sorted values under which this index lists the actor `key`, one encoding per entry."""
+        """Return the encoded values of each entry that the actor `key` has in this index, in index order."""
         return decode_reverse_entry(data.get(self.reverse_entries + key.encode()))
 
     def entries_of(self, data: OrderedMap, key: str) -> dict[bytes, bytes]:
-        """Return this index's entries for the actor `key`, as a map from encoded values to stored rows."""
+        """Return the stored entries of the actor `key` in this index, keyed by their encoded values."""
         suffix = key.encode()
         all_values = self.values_of(data, key)
         return {values: data.get(self.entry_prefix(values) + suffix) or b"" for values in all_values}
@@ -107,7 +107,11 @@ class IndexKeys:
     def changes(
         self, read: Callable[[bytes], bytes | None], key: str, entries: ActorEntries
     ) -> dict[bytes, bytes | None]:
-        """Return the writes that replace the stored entries of the actor `key` with `entries`."""
+        """Return the writes that replace the entries of the actor `key` in this index with `entries`.
+
+        `read` looks up a store key. The result maps each key that must change to its value, or None to delete
+        it.
+        """
         suffix = key.encode()
         changes: dict[bytes, bytes | None] = {}
         old_reverse_entry = read(self.reverse_entries + suffix)

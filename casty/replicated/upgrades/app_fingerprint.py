@@ -13,10 +13,11 @@ from casty.values.registry import wire_name
 
 
 def app_fingerprint_of(schema: bytes, classes: Iterable[Any]) -> int | None:
-    """Hash Casty's minor version, the schema, and the source files of `classes` and their bases.
+    """Return a hash that identifies the application's version, so that members can compare their code.
 
-    Other modules, settings and constructor arguments are not covered. Return None if a class was created
-    dynamically or its file is missing, because the source then does not identify it.
+    It covers Casty's minor version, the encoded `schema` that this member advertises, and the source files of
+    `classes` and their bases, but not other modules, settings or constructor arguments. Return None if a class
+    was created dynamically or its file is missing, because the source then does not identify it.
     """
     digest = hashlib.blake2b(MINOR_VERSION.encode() + schema, digest_size=8)
     files = dict[str, None]()

@@ -1,7 +1,7 @@
 """The file `checked`, which remembers the last application version that could read a member's data (ACTOR-96).
 
-That result is a `CheckRecord`. The file also holds *crash markers*: numbers that identify the work that was
-running when a process died, so that the next process can avoid it.
+A `CheckRecord` describes that version. The file also holds *crash markers*: numbers that identify the work that
+was running when a process died, so that the next process can avoid it.
 
 The file is memory-mapped. It starts with a header of 64-bit slots:
 
@@ -58,18 +58,18 @@ class CheckRecord(NamedTuple):
     storage_id: bytes = b""
     """The storage that the record describes. It says nothing about data that has since replaced it."""
     passed: bytes = b""
-    """The encoded fingerprints with which that version started; empty if no version is known to have passed."""
+    """The encoded class hashes of the last application version that passed, or empty if none is known."""
     verified: bytes = b""
-    """Its encoded fingerprints, if it has finished its background scan and could read everything."""
+    """The same version's class hashes if its background scan could decode every record, or else empty."""
     unreadable: Sequence[int] = ()
-    """The CRCs of the keys that it could not read. The keys themselves may be personal data."""
+    """The CRCs of the keys of the records that could not be decoded. The keys may be personal data."""
 
 
 class CheckFile:
     """The file in which a member records which application version last proved that it can decode its data.
 
-    It also records which work was running when that check crashed the process. Until `open` is called, these
-    facts are kept only in memory.
+    It also records what was being decoded whenever the process crashed during such a test. Until `open` is
+    called, these facts are kept only in memory.
     """
 
     def __init__(self) -> None:
@@ -83,7 +83,11 @@ class CheckFile:
         self._fatal: set[int] = set()
 
     def open(self, directory: Path) -> None:
-        """Load the previous process's record and crash markers. The directory must already be locked."""
+        """Load from `directory` which version could last decode the data, and which work caused crashes.
+
+        The directory must already be locked. If the file cannot be opened, log a warning and continue without
+        it.
+        """
         self._disk = platform.current().disk or Disk()
         self._path = directory / FILE
         try:
@@ -100,7 +104,7 @@ class CheckFile:
         self._fatal = {marker for marker, count in Counter(header[_CRASHES:]).items() if marker and count > 1}
 
     async def close(self) -> None:
-        """Finish any save, and unmap the file. Until then, Windows cannot remove or rename the directory."""
+        """Finish any `save`, and unmap the file so that Windows can remove or rename its directory."""
         self._path = None
         self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
         await self._finish_saving()
@@ -118,7 +122,7 @@ class CheckFile:
         return memory
 
     def _read(self, location: slice) -> bytes:
-        """Return the bytes at `location` in the file's body, or no bytes if it lies beyond the maximum size."""
+        """Return the bytes at `location`, counted from the header's end, or b"" if beyond the size limit."""
         if location.stop > _BODY_BYTES_MAX:
             return b""
         return bytes(self._map(location.stop)[_HEADER_BYTES:][location])
@@ -135,7 +139,10 @@ class CheckFile:
         return CheckRecord(*fields) if layout == _LAYOUT else None
 
     def _load_checkpoint_of_0_5(self) -> CheckRecord | None:
-        """Return the unreadable records that Casty 0.5 found, if it was the last to save to this file."""
+        """Return the file's contents as a `CheckRecord` if Casty 0.5 was the last to save it, or else None.
+
+        Only the storage id and the list of records that could not be decoded carry over.
+        """
         size, checksum = divmod(self._header[_LOCATION], 1 << 32)
         location = slice(0, size)
         data = self._read(location)
@@ -149,9 +156,9 @@ class CheckFile:
         return CheckRecord(storage_id=fields[0], unreadable=[crc32(key) for key in unreadable_keys])
 
     async def save(self, record: CheckRecord) -> None:
-        """Durably store the result of a compatibility check, in place of the previous one.
+        """Durably replace the saved result of testing whether the application can decode the stored data.
 
-        A failure is only logged, because the next start can repeat the check.
+        A failure to write is only logged, because the next start can repeat the test.
         """
         await self._finish_saving()
         if record == self.record:
@@ -172,9 +179,10 @@ class CheckFile:
         await asyncio.shield(self._saving)
 
     def _write(self, path: Path, memory: memoryview, location: slice, data: bytes) -> None:
-        """Write an encoded record to unused space in the file, and then point the header at it.
+        """Write an encoded record to unused space in the file, point the header at it, and zero the old one.
 
-        A crash therefore leaves either the old record or the new one. This runs in a thread.
+        A crash therefore leaves either the old record or the new one. This runs in a thread, and only logs a
+        failure to write.
         """
         slot = location.start << 32 | len(data)
         body = memory[_HEADER_BYTES:]
@@ -197,7 +205,7 @@ class CheckFile:
         self._header[_RUNNING] = marker
 
     def is_fatal(self, marker: int) -> bool:
-        """Return whether the work that the crash marker `marker` identifies has crashed the process twice."""
+        """Return whether at least two earlier processes crashed during the work that `marker` identifies."""
         return marker in self._fatal
 
 

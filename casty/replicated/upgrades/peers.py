@@ -1,4 +1,4 @@
-"""Tracks which application versions the other members run, and asks them what they can read (spec CHECK-1)."""
+"""Tracks the other members' application versions, and asks which records they can decode (spec CHECK-1)."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class PeerVersions(MeshObserver):
         return raft.leader in present and quorum_of(raft.configuration).reached(present)
 
     def has_no_actor_types(self, server: ServerId) -> bool:
-        """Return whether a peer has advertised that it declares no actor types, and so can read nothing."""
+        """Return whether a peer has advertised that it declares no actor types, and so can decode nothing."""
         schema = self._host.schemas.schema_of(server)
         return schema is not None and not schema.classes
 
@@ -92,7 +92,7 @@ class PeerVersions(MeshObserver):
         return schema is not None and bool(schema.classes)
 
     def _with_actor_types(self) -> list[tuple[ServerId, _Report]]:
-        """Return the connected peers that are known to declare actor types, with their reports."""
+        """Return each connected peer that is known to declare actor types, with its reported version."""
         return [
             (server, self._reports[server])
             for server in self.connected
@@ -100,7 +100,7 @@ class PeerVersions(MeshObserver):
         ]
 
     def has_ready_voter(self) -> bool:
-        """Return whether a connected voter has passed its compatibility check and is fit to become leader."""
+        """Return whether another voter is connected, healthy, and has proved that it can decode the data."""
         health = self._host.health
         return any(
             report.has_passed and server in health.voters and health.condition_of(server) == Condition()
@@ -108,9 +108,10 @@ class PeerVersions(MeshObserver):
         )
 
     def has_peer_to_compare(self, app_fingerprint: int | None) -> bool:
-        """Return whether a connected peer can be asked about the records that this member cannot read.
+        """Return whether a connected peer might be able to decode stored records that this member cannot.
 
-        Such a peer has passed its compatibility check, or runs a different application version.
+        Such a peer declares actor types. It has either proved that it can decode the data, or runs another
+        application version than this member, whose version is `app_fingerprint`.
         """
         return any(
             report.has_passed or self._differs(server, app_fingerprint)
@@ -152,7 +153,7 @@ class PeerVersions(MeshObserver):
 
         Args:
             server: The peer.
-            failures: The key of each record, and the position in it from which decoding failed.
+            failures: For each record, its key and the key at which decoding failed: its own, or a table row's.
             index: A log index at which all these records existed.
 
         Raises:

@@ -12,10 +12,10 @@ from casty.replicated.leader.write_hold import WriteHold
 from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
 
 SAMPLE_RECORDS = 1000
-"""The records of each actor type and kind that a member without a ready peer looks at."""
+"""How many records of each actor type and kind a new leader samples if no other member is ready to lead."""
 
 EDIT_SAMPLE_RECORDS: Final = 100
-"""The records of each actor type and kind that a member looks at if only a file differs from a peer's."""
+"""How many records of each actor type and kind to sample if only a class's file differs from a peer's."""
 
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 30.0
@@ -58,10 +58,10 @@ def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> P
 
 
 def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
-    """Choose the records that a starting member decodes to find any that only a peer's version can read.
+    """Choose the stored records that a starting member decodes, to learn whether a peer can read more than it.
 
-    `ours` and `theirs` are the class fingerprints of this version and of the peer's. `theirs` is None if the
-    peer sends none that can be compared.
+    `ours` and `theirs` are the hashes of this version's classes and of the peer's. The records of the classes
+    that differ are chosen, or all records if `theirs` is None because the peer sends no comparable hashes.
 
     If only unrelated code in a class's source file has changed, which is frequent and rarely matters, a sample
     of that class's records is enough.
@@ -102,7 +102,7 @@ def write_hold(
         has_ready_voter: Whether another voter has passed that check. If so, writes wait for the few seconds
             until it takes over as leader (spec REQUEST-11).
         is_only_member: Whether the cluster has no other member. If so, writes wait for the whole check, which
-            depends on no other node, and the first write can then activate a store format.
+            depends on no other node. The first write can then switch the store to a newer format.
         needs_sample: Whether this version is new to the data directory, and has yet to decode a sample of the
             records. If so, writes wait for that.
         sample_refusal: The error with which to refuse writes because the sample failed, or an empty string.
@@ -118,10 +118,10 @@ def write_hold(
 
 
 class RetrySchedule:
-    """Decides when a member that has found unreadable records looks at them again.
+    """Decides when a member that could not decode some stored records tries them again.
 
-    It retries soon after anything has changed, so that a repair is noticed, and otherwise backs off
-    exponentially. The first attempt includes the scan itself, so its duration says nothing about a retry.
+    It retries soon after a write, which may be a repair, and otherwise backs off exponentially. A slow retry
+    lengthens the wait, but a slow first attempt does not, because that one also had to find the records.
     """
 
     def __init__(self) -> None:
@@ -129,9 +129,10 @@ class RetrySchedule:
         self._backoff = RETRY_SECONDS_MIN
 
     def next_delays(self, attempt_seconds: float) -> tuple[float, float]:
-        """Return two delays before the next attempt, in seconds, given how long the last attempt took.
+        """Return the shortest and longest wait before the next attempt, in seconds, and increase the backoff.
 
-        The first applies if anything changes in the meantime, and the second if nothing does.
+        The shortest applies if the store is written in the meantime. `attempt_seconds` is how long the last
+        attempt took.
         """
         shortest = RETRY_SECONDS_MIN
         if not self._is_first:

@@ -49,8 +49,8 @@ class Scan:
 
     The decoded and the unreadable records are counted by actor type and kind of record.
 
-    Jobs and timers can become messages and then dead letters without being decoded, so they are visited in
-    that order.
+    During a scan, a job or timer can turn into a message, and a message into a dead letter. A full scan visits
+    these kinds in that order, so that it misses no record that moves.
 
     Args:
         scanner: Decodes each record.
@@ -78,7 +78,10 @@ class Scan:
         return 100 * self._visited_keys // max(1, self._total_keys, self._visited_keys)
 
     def failures(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the key of each unreadable record, and the position at which decoding failed, in key order."""
+        """Yield the key of each unreadable record, in order, with the key at which decoding failed.
+
+        The second key is the record's own, or that of one of its table rows.
+        """
         return self.keys.items(b"", b"\xff")
 
     def read_plan(self, view: View, plan: Plan) -> Iterator[None]:
@@ -130,9 +133,10 @@ class Scan:
                 self._visited_keys += 1
 
     def read_sample(self, view: View, changes: ChangedClasses | None, size: int) -> Iterator[None]:
-        """Sample up to `size` records of each actor type and kind, and decode those that use a changed class.
+        """Sample up to `size` records of each actor type and kind, and decode those that `changes` affects.
 
-        Table rows are sampled as a kind of their own. If `changes` is None, every record counts as affected.
+        If `changes` is None, the whole sample is decoded, as sampled jobs always are. Table rows are sampled as
+        a kind of their own. This yields between steps so that other work can run.
         """
         # A job's result is in another row than the job, so one row cannot show whether a job is affected.
         for queue in list(StoredQueue.all_in(view.data)):
@@ -161,7 +165,8 @@ class Scan:
     ) -> Generator[None, None, bytes | None]:
         """Try to decode one stored record and its table rows, yielding between steps.
 
-        A record that no longer exists, or is already known to be unreadable, is skipped.
+        A failure is added to this scan's results, not raised. A record is skipped if it no longer exists, has
+        already failed, or is among those that the scan ignores.
 
         Args:
             view: The store.
@@ -223,7 +228,8 @@ def _ranges_by_type(view: View) -> Iterator[tuple[bytes, bytes]]:
 def _both_ends(data: OrderedMap, start: bytes, stop: bytes, count: int) -> list[tuple[bytes, bytes]]:
     """Return up to `count` keys and values, half from each end of the key range from `start` to `stop`.
 
-    The ends often hold the oldest and the newest records, which makes them a good sample.
+    The ends often hold the oldest and the newest records, which makes them a good sample. Each half stops early
+    once its values reach `SAMPLE_BYTES`.
     """
     items: dict[bytes, bytes] = {}
     for reverse in (False, True):

@@ -65,8 +65,8 @@ class ScanRunner:
     def _run_turn(self, view: View, steps: Iterator[None]) -> float | None:
         """Run a scan's next few steps. Return the seconds spent, or None if the scan is complete.
 
-        The scan takes only one turn per time slice, because a message needs several slices and would be
-        delayed in each.
+        The turn is kept short, because a message needs several passes of the scheduler and could wait for the
+        scan in each.
         """
         time = self._node.loop.time
         began = time()

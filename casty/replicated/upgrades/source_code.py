@@ -41,7 +41,7 @@ def read_file(path: str, module_globals: dict[str, Any]) -> bytes:
 def describe_function(function: FunctionType, source: bytes) -> list[object]:
     """Return a normalized form of a function's code and of the definitions that it uses, for hashing.
 
-    `source` is the contents of the function's file. If it is empty, the bytecode is used instead.
+    `source` is the contents of the function's file. If the function is not found in it, the bytecode is used.
     """
     code = function.__code__
     definitions = _parse(source)
@@ -127,7 +127,10 @@ def _names_in(node: object) -> Iterator[str]:
 
 
 def _dump(node: object) -> str:
-    """Serialize a syntax tree. The output of `ast.dump` and `ast.unparse` varies between Python versions."""
+    """Serialize a syntax tree to text that, unlike that of `ast.dump`, is the same in every Python version.
+
+    Docstrings and annotations are left out.
+    """
     if not isinstance(node, ast.AST):
         return ascii(node)
     fields = [f"{name}={','.join(map(_dump, children))}" for name, children in _fields_of(node)]

@@ -56,7 +56,7 @@ class StateMachine(syncobj.SyncObj):  # type: ignore[misc]  # the base class is 
 
 
 class Node:
-    """One PySyncObj node with a fake clock and network, whose files are restored from a `start` request."""
+    """One PySyncObj node with a fake clock and network. It starts with the files in the suite's `request`."""
 
     def __init__(self, request: Json) -> None:
         self._directory = TemporaryDirectory()
@@ -88,7 +88,7 @@ class Node:
             self._transport._onNodeConnected(peer)
 
     def handle(self, request: Json) -> Json:
-        """Pass a request to the library, and return the reply to the suite."""
+        """Carry out the suite's request, and return what the node did and its term, vote, role and log."""
         match request["op"]:
             case "start":
                 pass
@@ -150,7 +150,7 @@ def describe(message: Json) -> str:
 
 
 def main() -> None:
-    """Print the greeting, then answer requests until standard input is closed."""
+    """Print the adapter's name and features, then answer the suite's requests until standard input closes."""
     # The library sends all messages to a peer over one TCP connection, and relies on their order.
     greeting = {"name": f"PySyncObj {metadata.version('pysyncobj')}", "ordered": True}
     print(json.dumps(greeting), flush=True)

@@ -1,4 +1,4 @@
-"""Steps that announce cluster ids and check how the node under test treats them."""
+"""Test steps that announce a cluster id to the node under test, and check that it announces its own."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def is_request_of_member(received: Received) -> bool:
 def expect_announced(scripted: ScriptedCluster) -> None:
     """Require that the node announced its cluster id on each connection before any Raft request (PEER-20).
 
-    Vote requests of the cluster's formation are exempt, because no cluster id exists yet.
+    Vote requests in a new cluster's first election are exempt, because no cluster id exists yet.
     """
     for peer in scripted.peers:
         for connection in peer.connections:
@@ -55,6 +55,6 @@ async def wait_for_pre_vote(peer: Peer) -> None:
 
 
 def announce_cluster_id(peer: Peer, cluster_id: bytes) -> None:
-    """Make `peer` announce `cluster_id` in a PEER_LIST frame, as if it had learned the id after its hello."""
+    """Make the simulated `peer` announce `cluster_id` in a PEER_LIST, as if it learned it after connecting."""
     peer.cluster_id = cluster_id
     peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], cluster_id=cluster_id))

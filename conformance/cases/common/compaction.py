@@ -48,7 +48,10 @@ async def start_compacted_leader(
 
 
 async def next_chunk(peer: Peer) -> Received:
-    """Return the next InstallSnapshot request to `peer`, answering AppendEntries as if it had only entry 1."""
+    """Wait for the leader's next InstallSnapshot request to `peer`, and return it.
+
+    Meanwhile, `peer` answers AppendEntries requests as a follower that has only entry 1.
+    """
     while True:
         received = await peer.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
         if received.kind == "INSTALL_SNAPSHOT_REQ":

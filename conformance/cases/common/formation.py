@@ -17,9 +17,10 @@ async def request_formation_vote(
     members: tuple[Server, ...] | None = None,
     term: int = 1,
 ) -> bool:
-    """Request a vote in `term` for `peer`, a candidate with an empty log, and return whether it was granted.
+    """Ask the node under test to vote for `peer`, whose log is empty, in `term`. Return whether it does.
 
-    With `pre`, request the pre-vote that precedes that term. `members` defaults to the cluster's member list.
+    With `pre`, request the pre-vote that precedes that term. `formation` marks the request as part of a new
+    cluster's first election, and `members` lists the initial voters, by default the cluster's members.
     """
     wanted = scripted.members if members is None else members
     request = peer.request_vote(term - pre, (0, 0), wanted, formation=formation, pre=pre)
@@ -30,7 +31,7 @@ async def request_formation_vote(
 async def vote_in_formation(scripted: ScriptedCluster) -> None:
     """Require the node under test to grant the peer n2 a pre-vote and a vote in a new cluster's first election.
 
-    The vote locks the node's member list.
+    With that vote, the node adopts the list of initial voters for good.
     """
     n2 = scripted.peers[0]
     if not (

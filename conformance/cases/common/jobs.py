@@ -1,4 +1,4 @@
-"""Constants that identify the job queue used by the cases of several groups."""
+"""The address of a job queue and the id of its first job, which several groups of conformance cases use."""
 
 from __future__ import annotations
 

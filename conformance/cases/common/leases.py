@@ -1,4 +1,4 @@
-"""Steps that acquire and renew a lease through the node under test."""
+"""Test steps that acquire and renew a lease, a lock that expires, through the node under test."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def acquire_message(
 ) -> list[object]:
     """Build the message with which the node "web" acquires a lease for `millis` milliseconds (LEASE-1).
 
-    `seen` is the fencing token that the node last saw. `store` and `boot` are its storage id and boot id.
+    `seen` is the lease's fencing token that the node last saw. `store` identifies the node's data directory,
+    and `boot` the current run of its process.
     """
     return ["take", seen, "web", store, boot, millis]
 
@@ -29,7 +30,10 @@ def acquire_message(
 async def expect_token(
     session: Session, sequence_number: int, request: list[object], above: int, to: str = LEASE
 ) -> int:
-    """Acquire the lease `to` by sending `request`, and return its fencing token, which must exceed `above`."""
+    """Send `request` to acquire the lease at the address `to`, and return the resulting fencing token.
+
+    The case fails unless the lease is granted with a token greater than `above`.
+    """
     response = await session.ask(session_message(sequence_number, request, to=to))
     if response.status != "ok" or not isinstance(response.value, int) or response.value <= above:
         raise ExpectationFailed(f"a token above {above} (LEASE-1)", response_text(*response))
@@ -37,8 +41,8 @@ async def expect_token(
 
 
 async def expect_renewal(client: Client, token: int, *, succeeds: bool) -> None:
-    """Try to renew the test lease with the fencing token `token`, and require success only if `succeeds`.
+    """Try to renew the lease `LEASE` with `token`, and require success if `succeeds`, and otherwise a denial.
 
-    Otherwise, the renewal must be denied. It is sent outside any session.
+    The request is sent outside any session.
     """
     expect_response(await client.request("renew", LEASE, token), ok(succeeds), f"the renewal of token {token}")

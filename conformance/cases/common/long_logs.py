@@ -16,7 +16,7 @@ WINDOW: Final = 64
 async def put_many(cluster: Cluster, count: int, value: bytes, *, keys: int) -> None:
     """Write `value` to the cluster `count` times, spread over `keys` keys, with many requests in flight.
 
-    If the leader changes, the current window of writes is sent again, so more than `count` may take effect.
+    If the leader changes, the latest batch of writes is sent again, so more than `count` may take effect.
 
     Raises:
         ExpectationFailed: A write was rejected for a reason other than a change of leader.
@@ -30,7 +30,10 @@ async def put_many(cluster: Cluster, count: int, value: bytes, *, keys: int) -> 
 
 
 async def _put_window(client: Client, count: int, value: bytes, keys: int) -> bool:
-    """Send `count` writes at once, and return whether all succeeded, which shows that the node still leads."""
+    """Send `count` writes of `value` at once, spread over `keys` keys, and return whether all succeeded.
+
+    False means that the node may no longer lead. Any other rejection fails the case.
+    """
     puts = [{"op": "put", "key": f"k{at % keys}", "value": value} for at in range(count)]
     asks = [client.send_ask("$kv", put) for put in puts]
     answers = [await client.kv_answer(id) for id in asks]

@@ -10,8 +10,8 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int, why: str) -> None:
     """Require that the leader's next three AppendEntries requests to `peer` leave entry `index` uncommitted.
 
-    They must not carry an entry after index 3 either, which would be the next step of the membership change
-    (MEMBERS-7). `why` is the reason that the failure message gives.
+    Nor may they carry an entry after index 3: in the cases that change members, that would be the next step of
+    the change (MEMBERS-7). `why` is the reason that the failure message gives.
     """
     for beat in await next_heartbeats(scripted, peer):
         if beat["leader_commit"] >= index:

@@ -14,8 +14,8 @@ def batch_entry(
     """Build a log entry of term 1 that holds a batch of writes to the replicated store (REPLICA-2).
 
     Args:
-        previous: The number of the revision that the batch is based on, or 0 for an empty store.
-        number: The number of the revision that the batch creates.
+        previous: The `number` of the batch that this one must follow, or 0 if the store must be empty.
+        number: Identifies this batch, and the revision of the store that it creates.
         keys: The values to write. `None` deletes a key.
         *ranges: The key ranges to delete, as (start, stop) pairs.
         at: The batch's time in milliseconds since the Unix epoch.

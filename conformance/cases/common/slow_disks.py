@@ -1,4 +1,4 @@
-"""A timer and constants for cases that delay a node's syncs with strace."""
+"""A stopwatch and constants for conformance cases that use strace to delay a node's disk syncs."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ async def install_snapshot(
 
 
 async def expect_values(scripted: ScriptedCluster, **wanted: object) -> None:
-    """Require the node's `$kv` state to be exactly `wanted`, by comparing digests (KV-5)."""
+    """Require the node's key-value test actor, `$kv`, to hold exactly `wanted`, by comparing digests (KV-5)."""
     client = await scripted.client()
     digest = await client.raft("digest")
     expected = sha256(state_bytes(wanted)).hexdigest()

@@ -1,4 +1,8 @@
-"""Test steps for stale data directories, which a node detects from the restart history in a peer's hello."""
+"""Test steps for stale data directories, which a node detects from the restart history in a peer's handshake.
+
+A *boot* is one run of a node's process. The *storage revision* is a counter in its data directory that never
+decreases, unless the directory is replaced by an older copy. The handshake frame, or *hello*, carries both.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,10 @@ ANNOUNCE_SECONDS: Final = 5.0
 
 
 def set_boot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes, int]) -> None:
-    """Set what the simulated `peer` claims about its restarts in its next hello (HELLO-10).
+    """Set what the simulated `peer` claims about its restarts in its next handshake (HELLO-10).
 
     `boot` identifies the current run of its process, and `revision` is a counter in its data directory.
-    `earlier` lists the previous runs as (boot id, first revision) pairs, newest first.
+    `earlier` lists the previous runs as (id, first revision) pairs, newest first. Without it, no list is sent.
     """
     peer.boot_id = boot
     peer.revision = revision
@@ -28,7 +32,7 @@ def set_boot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[byte
 
 
 def random_boot_ids(env: CaseEnv, count: int) -> list[bytes]:
-    """Return `count` random boot ids, drawn from the case's seeded generator."""
+    """Return `count` random ids for runs (boots) of a peer's process, from the case's seeded generator."""
     return [env.rng.randbytes(16) for _ in range(count)]
 
 
@@ -46,10 +50,12 @@ async def disconnect(peer: Peer) -> None:
 
 
 def latest_hello(scripted: ScriptedCluster) -> Received:
-    """Return the hello (handshake frame) that the node under test sent on the last of its peers' connections.
+    """Return the handshake frame (hello) that the node under test sent on its last connection to a peer.
+
+    Connections are ordered by peer, and then by age.
 
     Raises:
-        Skip: The hello has no revision, which is an optional field (HELLO-10).
+        Skip: The frame lacks the optional `revision`, the counter of the node's data directory (HELLO-10).
     """
     connections = [
         connection for peer in scripted.peers for connection in peer.connections if connection.hello is not None
@@ -91,7 +97,10 @@ async def wait_for_revision(connections: list[Connection], more_than: int, secon
 
 
 async def restart_follower(scripted: ScriptedCluster, peer: Peer) -> Received:
-    """Restart `peer`, wait until the leader redials it, and return the first AppendEntries request."""
+    """Restart the simulated follower `peer`, and return the leader's first AppendEntries request afterward.
+
+    `peer` stops answering heartbeats automatically, so that the caller can choose its response.
+    """
     peer.acks_heartbeats = False
     await peer.restart()
     await scripted.meet(peer)

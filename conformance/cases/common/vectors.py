@@ -40,7 +40,8 @@ def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed
 async def expect_untouched(scripted: ScriptedCluster) -> None:
     """Require that the frames sent since `start_vector_cluster` have not changed the node's Raft state.
 
-    It must still follow n2 in term 1, be free to vote in term 2, and have a log that ends at index 2.
+    It must still follow n2 in term 1, have a log that ends at index 2, and be free to vote in term 2. To test
+    the last, this makes it vote for n2 in that term.
     """
     n1, n2 = scripted.peers
     request = n1.request_vote(0, (0, 0), scripted.members)

@@ -23,11 +23,10 @@ from conformance.wire.message import Boot, message
 async def start_after_peer_exited(
     env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
 ) -> tuple[ScriptedCluster, Peer]:
-    """Start the node under test, let the peer n2 announce its storage revision, and simulate the exit of n2.
+    """Start the node under test, let the simulated peer n2 connect to it, and then simulate the exit of n2.
 
-    `boot` is the id of that run of n2's process.
-
-    `earlier` lists n2's previous boots as (boot id, first revision) pairs, newest first.
+    n2 announces `boot`, the id of this run of its process, and `revision`, the counter in its data directory.
+    `earlier` lists its previous runs as (id, first revision) pairs, newest first.
 
     Returns:
         The cluster and the peer n2.

@@ -1,7 +1,7 @@
-"""The `model` group: random scenarios checked against `conformance.model`.
+"""Conformance cases that run random scenarios on a node, and compare it with a model of the spec.
 
-Every scenario takes the node through the follower, candidate and leader roles. The cases weight their
-events differently and run concurrently.
+The model is in `conformance.model`. The cases weight the random events differently, so that each concentrates
+on one of the node's roles, and they run concurrently.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ async def mostly_a_state_machine(env: CaseEnv) -> None:
     """In random scenarios, a node's state matches what the model computes from its log.
 
     given: a cluster of 1 to 7 voters. The suite simulates every server except n1
-    when: commands are committed, and batches if n1 has the capability replicas. The state goes
+    when: commands are committed, as are write batches if n1 has the capability replicas. The state goes
         through snapshots and restarts, and the receiver of a snapshot loses power during the transfer
     expect: results, digests and snapshots match conformance/model/machine.py, and every transfer completes
     why: most bugs appear only after a particular sequence of ordinary events

@@ -97,7 +97,7 @@ async def _expect_log_or_snapshot(
 ) -> None:
     """Check that a restarted node has either its old log or the snapshot without that log.
 
-    `is_confirmed` says whether the node had answered `installed` before the power cut.
+    If `is_confirmed`, the node had acknowledged the snapshot before the power cut, so it must have it.
     """
     _, leader = scripted.peers
     snapshot_end = (snapshot_index, SNAPSHOT_TERM)

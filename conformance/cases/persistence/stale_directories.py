@@ -160,7 +160,7 @@ async def restored_backup_is_detectable(env: CaseEnv) -> None:
     given: the directory of n1, a follower, is copied while n1 runs. n1 stores entries, announces its revision,
         and is killed. The copy replaces its directory
     when: n1 starts. n2 answers its hello with ERROR STALE_DATA and closes the connection
-    expect: the boots or the revision in n1's hello are below what it announced. n1 keeps running and answers n3
+    expect: n1's hello shows that it has lost the revision that it announced. n1 keeps running and answers n3
     why: otherwise the cluster counts votes and entries that n1 has forgotten
     """
     scripted, n2, n3 = await follow_n2(env, entries(1, 1))

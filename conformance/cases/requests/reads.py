@@ -21,9 +21,9 @@ GET: Final = {"op": "get", "key": "k2"}
 
 
 async def expect_unanswered(client: Client, *reads: int) -> None:
-    """Require that the node has not answered any of the asks with the ids `reads`.
+    """Require that the node has not yet answered any of the client's requests with the ids `reads`.
 
-    A round trip to `$echo` comes first, so that an earlier answer would have arrived.
+    A round trip to its `$echo` actor comes first, so that an earlier answer would have arrived.
     """
     await client.value("$echo", None)
     for id in reads:
@@ -181,8 +181,8 @@ async def only_a_current_reader_confirms_a_read(env: CaseEnv) -> None:
 
     given: n1 is the leader, and n2 and n3 stop answering
     when: n2 asks n1 for read indexes. The optional field `reader`, in which a follower confirms the leader's
-        term, is first missing, then has a wrong term, store id or boot id, and finally is correct
-    expect: no read index for any request but the last, which n1 may answer
+        term, is missing, has an earlier term or a wrong store id or boot id, is correct, and has a later term
+    expect: no read index for any request but the correct one, which n1 may answer
     why: a server in another term may have voted for a new leader, and one that has changed its storage or
         restarted may have forgotten such a vote. A correct `reader` confirms only its own request
     """
@@ -251,7 +251,10 @@ def _request_read_index(client: Client, reader: object) -> int:
 
 
 async def _expect_no_read_index(scripted: ScriptedCluster, client: Client, reads: Mapping[str, int]) -> None:
-    """Wait for the leader's next AppendEntries, and require that no ask in `reads` has got a read index."""
+    """Wait for the leader's next AppendEntries, and require that it has confirmed none of the pending `reads`.
+
+    `reads` maps a description for the failure message to the id of each request for a read index.
+    """
     await client.value("$echo", None)
     requests = scripted.peers[-1].requests
     requests.skip()
@@ -261,9 +264,9 @@ async def _expect_no_read_index(scripted: ScriptedCluster, client: Client, reads
 
 
 def _require_no_read_index(client: Client, reads: Mapping[str, int]) -> None:
-    """Require that the node has answered none of `reads` with a read index. It may have refused them.
+    """Require that the leader has so far confirmed none of the pending `reads`. It may have refused them.
 
-    `reads` maps a description for the failure message to the id of each ask.
+    `reads` maps a description for the failure message to the id of each request for a read index.
     """
     responses = {each["id"]: each for each in client.connection.inbox.all if each.kind == "ASK_RES"}
     for what, id in reads.items():

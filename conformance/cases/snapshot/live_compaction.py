@@ -107,7 +107,10 @@ async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
 
 
 def _expect_heartbeats(cluster: Cluster, node: str, since: int) -> None:
-    """Require that `node` received a heartbeat between the first and last snapshot chunks after `since`."""
+    """Require that the leader sent `node` a heartbeat between the first and last chunks of a snapshot.
+
+    Only frames from the position `since` in the cluster's trace onward count.
+    """
     sent = [
         seen.record.frame.type
         for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_REQ, since=since)

@@ -46,9 +46,11 @@ _JAVA_CAUSE: Final = "Caused by"
 def excerpt(output: str, lines: int) -> list[str]:
     """Return the last `lines` lines of `output`, or a longer excerpt if those would omit the latest error.
 
-    The longer excerpt has up to `2 * lines` lines from the start of the error message. They are followed by
-    those of the last `lines` lines that are not indented, since the process may have continued after the error.
-    A Java exception's root cause is included too, wherever it is in the backtrace.
+    The longer excerpt has three parts:
+
+    - up to `2 * lines` lines from the start of the error message;
+    - the root cause, if the error is a Java exception;
+    - the unindented lines among the last `lines`, since the process may have continued after the error.
     """
     all_lines = output.splitlines()
     start = _find_last_error(all_lines)
