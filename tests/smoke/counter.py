@@ -1,4 +1,4 @@
-"""The embedded application of the smoke test."""
+"""A small application of durable counters, which the smoke tests run in embedded mode."""
 
 from __future__ import annotations
 

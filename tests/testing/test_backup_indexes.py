@@ -1,4 +1,4 @@
-"""Secondary indexes in `check_backup` and `casty backup --verify`."""
+"""Tests of how `check_backup` and `casty backup --verify` check the secondary indexes in a backup."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def test_an_index_may_be_kept_added_renamed_or_removed(indexed: Path, kind: type
 
 
 def test_a_method_that_was_changed_must_be_renamed(indexed: Path) -> None:
-    """[ACTOR-118] The backup check reports an index method that no longer yields the stored entries, and
-    advises a rename.
+    """[ACTOR-118] `check_backup` reports an index method that no longer yields the stored entries, and advises
+    a rename.
     """
     count, example = problems(indexed, Changed)
     assert count == "'user': 1 of 3 actors cannot be read"
@@ -67,7 +67,7 @@ def test_a_method_that_was_changed_must_be_renamed(indexed: Path) -> None:
 
 
 def test_duplicates_are_reported_only_for_a_unique_index(unindexed: Path) -> None:
-    """[ACTOR-119] When users share an email address, the backup check lists them under a new unique index, but
+    """[ACTOR-119] When users share an email address, `check_backup` lists them under a new unique index, but
     not under a new non-unique one.
     """
     summary, *examples = problems(unindexed, TwoIndexes)
@@ -76,8 +76,8 @@ def test_duplicates_are_reported_only_for_a_unique_index(unindexed: Path) -> Non
 
 
 def test_a_new_method_that_fails_is_reported_and_soon_given_up(unindexed: Path) -> None:
-    """[ACTOR-121] The backup check reports a new index method that raises, and stops trying it after three
-    actors.
+    """[ACTOR-121] `check_backup` reports a new index method that raises, and stops trying it after three
+    failures.
     """
     summary, *examples = problems(unindexed, Failing)
     assert summary == "the index user.by_email cannot be built; the remaining actors were not tried"

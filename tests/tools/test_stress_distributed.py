@@ -15,7 +15,10 @@ STOPPED = STARTED._replace(time=3.0, event="stop")
 
 
 def successor(time: float, *, token: int = 6, number: int = 1) -> list[Record]:
-    """Return the records of an instance in another process that starts at `time` and handles one message."""
+    """Return the journal records of an actor restarting in a second process at `time` and handling a message.
+
+    `token` is the fencing token of its lease, and `number` is the message's sequence number.
+    """
     start = Record(time, "start", "a", process=2, instance=0, token=token, held_until=time + 7)
     return [start, start._replace(time=time + 0.1, event="message", number=number)]
 

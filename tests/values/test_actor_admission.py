@@ -49,7 +49,7 @@ def define(module: ModuleType, source: str) -> None:
 
 
 def new_types() -> TypeRegistry:
-    """Return a registry that trusts no package, so that it accepts only the classes that were admitted."""
+    """Return a type registry that trusts no module, and so decodes only the classes that are added to it."""
     return TypeRegistry(trusted_modules=[])
 
 
@@ -97,9 +97,9 @@ def test_last_spawned_actor_decides_between_classes_with_one_name(app: ModuleTyp
 
 
 def test_spawn_pins_a_class_that_a_ref_has_made_reloadable(app: ModuleType) -> None:
-    """After a spawn, messages decode to the actor's original class, even if its module redefines the class.
+    """After a spawn, messages decode to the class that the actor declared, even if its module redefines it.
 
-    This holds even if the class was also admitted for replies, which would otherwise follow a redefinition.
+    This holds even if the class was also registered as a reply type, which normally follows a redefinition.
     """
     types = new_types()
     define(app, USER + ROOM)

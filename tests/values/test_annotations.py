@@ -1,4 +1,4 @@
-"""Annotations may use names that are imported only under `TYPE_CHECKING`.
+"""Tests that Casty accepts annotations that use names imported only under `TYPE_CHECKING`.
 
 `.ci/full` runs this directory on every supported Python, including 3.14, which evaluates annotations lazily.
 """

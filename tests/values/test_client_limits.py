@@ -1,4 +1,4 @@
-"""A client cannot send values that are slow to decode, but such values stay readable once they are stored."""
+"""Tests that values that are slow to decode are refused from clients, but stay readable once stored."""
 
 from __future__ import annotations
 
@@ -160,10 +160,9 @@ def test_hash_collision_budget_is_shared_by_all_maps_in_a_value() -> None:
 
 @pytest.mark.extended
 def test_undecoded_client_bytes_cannot_flood_a_dict() -> None:
-    """[CLIENT-6] A client's map of colliding keys is hashed as raw bytes by `fingerprint`, and refused by
-    `unpack_untrusted`.
+    """[CLIENT-6] Code that reads a client's bytes without the value codec builds no dict of colliding keys.
 
-    Both handle a client's bytes outside the value codec and its limits.
+    `fingerprint` hashes such a map as raw bytes, and `unpack_untrusted` refuses it.
     """
     data = msgpack.packb(dict.fromkeys(crowding_keys()))
     assert fingerprint(data) == derive(data)
@@ -206,8 +205,9 @@ def test_long_integers_and_nested_dataclasses_have_a_high_decoding_cost() -> Non
 
 
 def test_nested_optional_fields_are_not_decoded_exponentially_often() -> None:
-    """[COMMIT-8] An integer key after an optional field does not restart the field's decoding at
-    every level.
+    """[COMMIT-8] A value inside ten nested optional fields is decoded at most twice.
+
+    Each field is followed by a map with an integer key, which must not restart decoding at every level.
     """
     made: list[object] = []
 

@@ -79,7 +79,9 @@ def decode_from_client(declaration: object, value: object) -> object:
     ],
 )
 def test_a_declaration_covers_replies_results_fields_and_subclasses(declaration: object, value: object) -> None:
-    """CLIENT-7: Declaring a type lets clients send its reply, job result, field types and subclasses."""
+    """CLIENT-7: Declaring a type also lets clients send its subclasses, and the types of its fields, reply or
+    job result.
+    """
     assert decode_from_client(declaration, value) == value
 
 

@@ -1,4 +1,4 @@
-"""When a class is mistaken for another with the same name, the error says so and tells them apart."""
+"""Tests that when a class is mistaken for another of the same name, the error says so and tells them apart."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class Basket(casty.Actor[Add]):
 
 
 class Cart(casty.ReplicatedActor[Add | str | casty.Done[Charge]]):
-    """An actor that uses a same-named copy of a class as a message, base class, job or actor class."""
+    """An actor that fails on purpose, by using a new class that has the name of a declared one.
+
+    Its message selects the use: as a message, a message's base class, a job, or the actor class of a ref.
+    """
 
     async def receive(self, msg: Add | str | casty.Done[Charge], ctx: casty.ReplicatedContext[Any]) -> None:
         match msg:

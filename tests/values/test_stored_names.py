@@ -1,4 +1,4 @@
-"""A class that keeps its stored names with `stored_as` reads and writes what it did before the rename."""
+"""Tests of `stored_as`, which lets a class rename its fields without changing the bytes that it stores."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The workloads of the `embedded` group, which read and write the articles of a small blog.
+"""The workloads of the benchmark group `embedded`, which read and write the articles of a small blog.
 
-Every store does the same work, and its results are compared with those of an in-memory model. This module
-uses only the standard library, because each system runs in its own virtual environment.
+Every store does the same work, and its results are compared with those of an in-memory model. This module uses
+only the standard library, because each system runs in its own virtual environment.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Draft:
 
 @dataclass(frozen=True)
 class Summary:
-    """An article without its body. On a page, it includes the author's profile."""
+    """A blog article without its body. `profile` describes the author, and is set only by `Store.page`."""
 
     number: int
     author: int
@@ -85,10 +85,16 @@ class Store(Protocol):
         """Return the summary of one article."""
 
     async def like_many(self, first: int) -> int:
-        """Like `TRANSACTION_SIZE` articles one by one in a transaction, and return their total likes."""
+        """Like `TRANSACTION_SIZE` articles from number `first` on, and return their total likes.
+
+        The articles are updated one by one, in a single transaction.
+        """
 
     async def count_likes(self, first: int) -> int:
-        """Read `TRANSACTION_SIZE` articles one by one in a transaction, and return their total likes."""
+        """Return the total likes of `TRANSACTION_SIZE` articles from number `first` on.
+
+        The articles are read one by one, in a single transaction.
+        """
 
     async def page(self, below: int) -> list[Summary]:
         """Return the `PAGE_SIZE` articles before number `below`, newest first, with their authors."""
@@ -126,7 +132,10 @@ class Model:
 
 
 async def run_workload(store: Store, name: str, count: int, drafts: Sequence[Draft]) -> Sequence[object]:
-    """Perform `count` operations of a workload, and return their results. Only `import` uses `drafts`."""
+    """Perform `count` operations of the workload `name` on `store`, and return their results.
+
+    The workload "import" instead publishes `drafts`, which the others ignore.
+    """
     match name:
         case "write":
             return [await store.like(number) for number in _spread(count, 0)]
@@ -151,7 +160,7 @@ async def run_workload(store: Store, name: str, count: int, drafts: Sequence[Dra
 
 
 def _spread(count: int, first: int) -> range:
-    """Return `count` evenly spaced numbers of the initial articles, starting at `first`."""
+    """Return `count` evenly spaced article numbers from `first` up to, but excluding, `ARTICLES`."""
     return range(first, ARTICLES, (ARTICLES - first) // count)[:count]
 
 

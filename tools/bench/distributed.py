@@ -1,4 +1,4 @@
-"""The group `distributed`: the cost of distributed actors, their spread over hosts, and their use of cores.
+"""Benchmarks of distributed actors: their cost, their spread over hosts, and their use of cores.
 
 Each measurement starts a new cluster with one member. The hosts are non-member nodes in processes of their own,
 and the caller is a non-member node or a client in this process. `main` runs the member or a host.
@@ -54,7 +54,7 @@ class Plain(Actor[float]):
 
 
 class Keyed(Plain):
-    """The same actor as `Plain`, with the constructor of a distributed actor."""
+    """An actor that computes for the requested time like `Plain`, but can be run as a distributed actor."""
 
     def __init__(self, key: str, lease: Lease) -> None:
         self.key = key
@@ -93,7 +93,10 @@ class Cluster(NamedTuple):
                     return index
 
     async def is_balanced(self, names: Iterable[str]) -> bool:
-        """Return whether every shard of these distributed actor types is served, evenly across the hosts."""
+        """Return whether the hosts have divided all keys of these distributed actor types evenly.
+
+        Keys are assigned in groups called shards, and the hosts' numbers of shards may differ by one.
+        """
         reports = await self.reports()
         for name in names:
             shards = [report["hosting"][name]["shards"] for report in reports if name in report["hosting"]]
@@ -104,7 +107,10 @@ class Cluster(NamedTuple):
 
 @asynccontextmanager
 async def cluster_with(*hosted_types: Sequence[str]) -> AsyncIterator[Cluster]:
-    """Yield a cluster with one host for each list of actor type names, once the shards are evenly divided."""
+    """Yield a cluster with one host per argument, which lists the distributed actor types that it runs.
+
+    First wait until the hosts have divided each type's keys evenly.
+    """
     script = f"from {__name__} import main; main()"
     variables = variables_of(CASTY)
     async with AsyncExitStack() as stack:
@@ -229,7 +235,8 @@ async def scaling(rounds: int) -> list[Figure]:
 async def measure(workloads: Collection[str], actors: int, rounds: int, show: Callable[[Figure], None]) -> None:
     """Run the named benchmark workloads, and call `show` with each resulting figure.
 
-    `spread` starts `actors` actors, and the other workloads report the median of `rounds` repetitions.
+    The workload "spread" starts as many actors as `actors` says. The others report the median of `rounds`
+    repetitions.
     """
     measurements: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
         "spawn": lambda: spawn_cost(rounds),

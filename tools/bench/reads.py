@@ -45,9 +45,9 @@ async def measure(options: Options, rounds: int, complain: Callable[[str], None]
 
 
 def figures_of(result: Result, nodes: int) -> Iterator[Figure]:
-    """Yield the leader's and the total CPU time per operation for each setting, and then their ratios.
+    """Yield one workload's CPU time per operation with reads on the leader and on followers, and the ratios.
 
-    The total includes the clients' process and all `nodes` members.
+    Each is given for the leader alone, and in total for the clients' process and all `nodes` members.
     """
 
     def leader_seconds(sample: Sample) -> float:

@@ -27,7 +27,10 @@ WRITE_SECONDS = 0.7
 
 
 class _Ledger:
-    """A state machine with the snapshot format of `application.Ledger`, which reports to no model."""
+    """A state machine that collects the numbers in its commands, and checks nothing.
+
+    It reads and writes the same snapshots as `application.Ledger`, so it can start from a copy of its data.
+    """
 
     def __init__(self) -> None:
         self._index = 0
@@ -45,7 +48,11 @@ class _Ledger:
 
 
 class CopiedCluster:
-    """A second cluster that cannot reach production, given its committed log and each member's disk."""
+    """A simulated staging cluster that starts from a copy of production's data, and cannot reach production.
+
+    `history` has the entries that were committed before the copy, and `disks` has each member's disk by node
+    id.
+    """
 
     @classmethod
     def of_members(cls, world: World, *, keeps_inodes: bool) -> CopiedCluster:
@@ -67,7 +74,7 @@ class CopiedCluster:
         self.writes = 0
         """The number of messages that the copy has committed."""
         self.start_error: CastyError | None = None
-        """Why a member has refused to start."""
+        """The error with which a member failed, such as a refusal to start, or None."""
         self.systems: list[DistributedActorSystem] = []
         """The members that have started."""
         self._world = world

@@ -14,7 +14,11 @@ from casty.replicated.store.state_machine import Batch, Store
 
 
 class State(NamedTuple):
-    """A member's store and apply callback state after it has applied a snapshot and a log."""
+    """The replicated data that results from a snapshot and a log, in a form that can be compared.
+
+    The first three fields describe the key-value store of the replicated actors. The others describe the
+    commands that went to the application's own state machine, its apply callback.
+    """
 
     revision: bytes
     time: int
@@ -32,7 +36,8 @@ class State(NamedTuple):
 def replay(snapshot_data: bytes, log: Iterable[tuple[int, Entry]], *, pauses: bool = False) -> State:
     """Return the state that results from loading a snapshot and applying the (index, entry) pairs in `log`.
 
-    With `pauses`, also apply the batch with which a restore pauses the cluster's background work.
+    With `pauses`, also make the write with which a restore from a backup pauses timers, jobs and other
+    background work.
     """
 
     def read(offset: int, size: int) -> bytes:
@@ -59,7 +64,10 @@ def replay(snapshot_data: bytes, log: Iterable[tuple[int, Entry]], *, pauses: bo
 
 
 class CommittedHistory:
-    """The entries that one cluster has committed. A restore or a copied data directory begins another one."""
+    """The log entries that one simulated cluster has committed, by index.
+
+    A cluster that starts from a restore or from a copied data directory gets a history of its own.
+    """
 
     def __init__(self, name: str, snapshot_data: bytes = b"") -> None:
         self.name = name
@@ -78,18 +86,21 @@ class CommittedHistory:
 
     @property
     def last_command(self) -> int:
-        """The log index of the last command, whether for the store or the apply callback, or 0 if none."""
+        """The index of the last log entry that holds actors' writes or an application's command, or 0."""
         return max((at for at, entry in self.entries.items() if entry.kind is EntryKind.COMMAND), default=0)
 
     def agrees_with(self, other: CommittedHistory, last: int) -> bool:
-        """Return whether both histories have the same entries up to index `last`."""
+        """Return whether both histories reach index `last`, and have the same entries up to it.
+
+        A history always agrees with itself.
+        """
         if other is self:
             return True
         own = {index: entry for index, entry in self.entries.items() if index <= last}
         return last in own and own == {index: entry for index, entry in other.entries.items() if index <= last}
 
     def change_times(self) -> dict[int, int]:
-        """Map the log index of each store batch that took effect to its time in Unix milliseconds."""
+        """Map the index of each log entry that changed the actors' data to its time in Unix milliseconds."""
         revision = replay(self._snapshot_data, ()).revision
         times: dict[int, int] = {}
         for index, entry in sorted(self.entries.items()):
@@ -99,10 +110,10 @@ class CommittedHistory:
         return times
 
     def has_undated_commands(self, time: int, after: int = 0) -> bool:
-        """Return whether a command without a timestamp makes a restore to `time` ambiguous.
+        """Return whether it is ambiguous which entries a restore to `time`, in Unix milliseconds, includes.
 
-        That is so if a command for the apply callback, beyond index `after`, lies between the last timestamped
-        change up to `time` and the next one.
+        Actors' writes have timestamps, but the application's own commands do not. The result is true if such a
+        command, beyond index `after`, lies between the last write up to `time` and the next write.
         """
         last = self.index_at(time)
         start = max([after, *(index for index in self.change_times() if index <= last)])
@@ -112,7 +123,8 @@ class CommittedHistory:
     def index_at(self, time: int) -> int:
         """Return the log index at which a restore to `time`, in Unix milliseconds, must end.
 
-        That is the index before the first later change to the store, or the last index if there is none.
+        That is the index just before the first write to actors after `time`, or the last index if there is
+        none.
         """
         later = (index for index, batch_time in self.change_times().items() if batch_time > time)
         return min(later, default=self.last_index + 1) - 1

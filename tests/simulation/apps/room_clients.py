@@ -26,14 +26,18 @@ def distribute(node: Node, system: DistributedActorSystem) -> None:
 
 
 def ref_to(node: Node, key: str) -> ActorRef[Visit | Reminder]:
-    """Return a ref to a room, preferably one that has been sent to another node and back (ACTOR-116)."""
+    """Return a ref to the `Room` actor with this key.
+
+    If a reply has brought the node such a ref, return that one, to test that refs survive being sent
+    (ACTOR-116).
+    """
     return node.room_refs.get(key) or node.started.ref(f"{NAME}/{key}", Room)
 
 
 async def rooms(node: Node, rng: Random) -> None:
-    """Make bursts of calls to random `Room` actors until the workload stops.
+    """Make bursts of calls to random `Room` actors until the simulation stops its workload.
 
-    Also watch two of them for termination, and sometimes send to the `self_ref` of a stopped instance.
+    Also watch two of them for termination, and sometimes send a message to an instance that has stopped.
     """
     for key in rng.sample(KEYS, 2):
         node.start_task(_keep_watching(node, key))
@@ -47,7 +51,10 @@ async def rooms(node: Node, rng: Random) -> None:
 
 
 async def stream(node: Node, rng: Random, seconds: float) -> None:
-    """Call random rooms every few milliseconds for `seconds`, so that any move finds calls in flight."""
+    """Call random `Room` actors every few milliseconds for `seconds`.
+
+    A room that moves to another host meanwhile is then likely to have calls in flight.
+    """
     until = node.world.clock.now + seconds
     while node.world.clock.now < until:
         start_call(node, rng, rng.choice(KEYS))
@@ -55,13 +62,16 @@ async def stream(node: Node, rng: Random, seconds: float) -> None:
 
 
 async def queue_backlog(node: Node, key: str, seconds: float) -> None:
-    """Send a room short messages that together keep it busy for `seconds`."""
+    """Send the `Room` actor `key` a series of messages that together keep it busy for `seconds`."""
     for _ in range(round(seconds / BACKLOG_MESSAGE_SECONDS)):
         await send(node, key, seconds=BACKLOG_MESSAGE_SECONDS)
 
 
 def start_call(node: Node, rng: Random, key: str) -> None:
-    """Start a random send or ask, which may stop the room, make it fail, time out or be cancelled."""
+    """Start a random `send` or `ask` to the `Room` actor `key`, in the background.
+
+    The message may make the actor stop or raise, and an `ask` may time out or be cancelled.
+    """
     act = rng.choices(("stay", "stop", "fail"), (20, 2, 1))[0]
     seconds = rng.choice((0.0, 0.0, 0.0, 0.05))
     if rng.random() < 0.5:
@@ -73,7 +83,7 @@ def start_call(node: Node, rng: Random, key: str) -> None:
 
 
 async def send(node: Node, key: str, act: str = "stay", seconds: float = 0.0) -> None:
-    """Send a `Visit` to a room, and record the call in the model."""
+    """Send a `Visit` to the `Room` actor `key`, and record the call and any error for the checks."""
     model = node.world.rooms
     call = model.begin(node, "send", key)
     try:
@@ -94,9 +104,10 @@ async def ask(
     timeout: float = LONG_TIMEOUT,
     other: str | None = None,
 ) -> None:
-    """Ask the room `key` with a `Visit`, record the call in the model, and check that the reply is its own.
+    """Ask the `Room` actor `key` with a `Visit`, record the call, and check that the reply matches it.
 
-    With `other`, the message carries a ref to that room. The reply returns it, and later calls use it.
+    With `other`, the message carries a ref to the room with that key. The reply returns it, and later calls use
+    it.
     """
     world = node.world
     call = world.rooms.begin(node, "ask", key)
@@ -118,12 +129,15 @@ async def ask(
 
 
 async def ask_all(node: Node, timeout: float = LONG_TIMEOUT) -> None:
-    """Ask every room at once."""
+    """Ask the `Room` actors of all `KEYS` concurrently, and wait for their replies."""
     await asyncio.gather(*(node.start_task(ask(node, key, timeout=timeout)) for key in KEYS))
 
 
 async def _remind_old_instance(node: Node, key: str) -> None:
-    """Send through the `self_ref` of this node's last ended instance, as a task left over from it would."""
+    """Send a `Reminder` to the latest stopped instance of the room `key` on this node, if there is one.
+
+    It goes through that instance's `self_ref`, as it would from a task that outlived the instance.
+    """
     for instance in reversed(node.world.rooms.instances[key]):
         if instance.node is node and not instance.is_running and instance.self_ref is not None:
             node.world.counts["sends to an old self_ref"] += 1
@@ -132,7 +146,10 @@ async def _remind_old_instance(node: Node, key: str) -> None:
 
 
 async def watch(node: Node, key: str) -> None:
-    """Watch a room, and check that the watch fires only once an instance has ended (ACTOR-116)."""
+    """Wait until the `Room` actor `key` is reported as terminated, and check that it really ended (ACTOR-116).
+
+    A report that it is unreachable is accepted unchecked if faults were possible when the wait began.
+    """
     world = node.world
     began = world.clock.now
     ended = await ref_to(node, key).terminated()

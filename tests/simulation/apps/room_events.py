@@ -16,13 +16,17 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 SERVES = "a healed cluster runs its rooms"
 START_SECONDS = max(HOOK_SECONDS) + 0.7
-"""The time allowed to publish a new owner, to route a call to it, and to run `on_start`."""
+"""The time allowed to assign a room to a new host, to route a call to it, and to run `on_start`."""
 SIGNAL_SPREAD_SECONDS = 1.5
 """How much later than the first node the last one is told to stop, when a whole deployment stops."""
 
 
 def require_service(world: World) -> None:
-    """Require that every node reaches every room, and that no earlier message has vanished."""
+    """Require that every node gets a reply from every `Room` actor, and that no earlier call has vanished.
+
+    Each earlier call must have been handled or reported as failed, unless its caller gave up or a crash lost
+    it.
+    """
     count = len(world.rooms.calls)
     for host in world.nodes:
         world.retry_on(SERVES, host, room_clients.ask_all)
@@ -46,7 +50,10 @@ def _wait_until_healthy(world: World) -> None:
 
 @contextlib.contextmanager
 def _only_graceful(world: World) -> Generator[None]:
-    """Start from a healthy cluster, and require that no call in the block fails and stopping rooms save."""
+    """Wait for a healthy cluster, and require that no call to a `Room` actor fails unexpectedly in the block.
+
+    Each room that stops must save its state, and all rooms must answer afterwards.
+    """
     _wait_until_healthy(world)
     world.rooms.graceful_since = world.clock.now
     yield
@@ -108,7 +115,7 @@ def _other_client(world: World, host: Host) -> Host:
 
 
 def graceful_moves(world: World) -> None:
-    """Add, retire and restart hosts in a healthy cluster, which must fail no call (ACTOR-112, ACTOR-113)."""
+    """Add, remove and restart hosts of `Room` actors gracefully. No call may fail (ACTOR-112, ACTOR-113)."""
     hosts = world.rooms.hosts
     with _only_graceful(world):
         for host in world.rng.choices(_restartable(world), k=3):
@@ -172,7 +179,7 @@ def full_stop(world: World) -> None:
 
 
 def _draw_stop_order(world: World) -> list[list[Host]]:
-    """Return all nodes in groups. The nodes of a group are told to stop at the same instant."""
+    """Return all nodes in a random order of shutdown, as groups that are told to stop at the same instant."""
     shuffled = world.rng.sample(world.nodes, len(world.nodes))
     leader_first = sorted(shuffled, key=lambda host: host is not world.leader)
     orders = (
@@ -186,7 +193,10 @@ def _draw_stop_order(world: World) -> list[list[Host]]:
 
 
 def changing_hosts(world: World) -> None:
-    """Restart two random nodes, making each start or stop hosting rooms. At least two hosts remain."""
+    """Make two random restarts, each of which switches whether the node hosts `Room` actors.
+
+    A node keeps hosting if fewer than two hosts would remain.
+    """
     for _ in range(2):
         host = world.rng.choice(_restartable(world))
         _start_stream(world, world.rng.choice(world.nodes), 1.5)
@@ -199,10 +209,10 @@ def changing_hosts(world: World) -> None:
 
 
 def late_refusals(world: World) -> None:
-    """Delay the traffic between a caller and a leaving host, to test the order of calls (ACTOR-111).
+    """Check that calls stay in order when a `Room` actor moves away from a slow host (ACTOR-111).
 
-    The caller learns where a room has moved before the old host's refusals of its earlier calls arrive. Its
-    later calls must not overtake those.
+    The host shuts down while its link with a caller is cut, so the caller learns the room's new host before it
+    hears that the old one refused its earlier calls. Its later calls must not overtake those.
     """
     _wait_until_healthy(world)
     _, host = _running_room(world, world.clients)
@@ -239,7 +249,10 @@ def stuck_room(world: World) -> None:
 
 
 def host_crash(world: World) -> None:
-    """Kill a host. Later calls must succeed after the failover, and idle rooms stay down (ACTOR-114)."""
+    """Kill a host of `Room` actors, and require that later calls succeed after the failover (ACTOR-114).
+
+    A room of that host that nobody calls must not be restarted.
+    """
     _wait_until_healthy(world)
     followers = [host for host in _restartable(world) if host is not world.leader]
     idle, host = _running_room(world, followers)
@@ -262,9 +275,10 @@ def host_crash(world: World) -> None:
 
 
 def stranded_host(world: World) -> None:
-    """Cut a host off from the members, and require that it stops its rooms before its lease ends.
+    """Cut a host off from the members, and require that it stops its `Room` actors in time (ACTOR-115).
 
-    They must stay stopped until the partition heals, although callers still reach the host (ACTOR-115).
+    They must stop before the lease that lets the host run them expires, and stay stopped until the partition
+    heals, although callers still reach the host.
     """
     _wait_until_healthy(world)
     _, host = _running_room(world, world.nodes if world.plan.size > 1 else world.clients)
@@ -284,7 +298,7 @@ def stranded_host(world: World) -> None:
 
 
 def frozen_host(world: World) -> None:
-    """Pause a busy host's process for 0.7, 1 or 2 lease durations, and then call the rooms again."""
+    """Freeze a host of `Room` actors under traffic for 0.7, 1 or 2 lease durations, then call them again."""
     for node in world.running([world.rng.choice(world.rooms.hosts)]):
         seconds = world.rng.choice((0.7, 1.0, 2.0)) * world.plan.room_lease_seconds
         _start_stream(world, _other_client(world, node.host), 1.0)
@@ -296,7 +310,7 @@ def frozen_host(world: World) -> None:
 
 
 def watched_room(world: World) -> None:
-    """Require that a watch starts a room, and fires when that instance stops or moves (ACTOR-116)."""
+    """Require that `terminated()` starts a `Room` actor, and returns when it stops or moves (ACTOR-116)."""
     with _only_graceful(world):
         key = f"watched-{len(world.rooms.calls)}"
         for is_moved in (False, True):
@@ -319,7 +333,11 @@ def watched_room(world: World) -> None:
 
 
 def format_activation(world: World) -> None:
-    """Check that no room starts and calls fail at once under store format 4, but work after an upgrade."""
+    """Check that distributed actors are refused while the cluster's data is in the older format 4.
+
+    No `Room` may start, and calls must fail at once with the advice to upgrade. After the upgrade, all must
+    answer.
+    """
     health.become_healthy(world)
     world.healthy_since = math.inf
     for position in world.plan.room_hosts:

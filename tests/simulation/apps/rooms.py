@@ -42,12 +42,12 @@ class Receipt:
 
     number: int
     ref: ActorRef[Visit | Reminder] | None
-    """The ref in the visit, which has now been to the room's host and back."""
+    """The ref that the `Visit` carried, which has now been to the room's host and back."""
 
 
 @dataclass(frozen=True)
 class Visit(Request[Receipt]):
-    """A message that keeps a room busy for `seconds`, and may then end the instance."""
+    """A message that keeps a `Room` actor busy for `seconds`, after which it replies, stops or raises."""
 
     number: int
     """The position of the call in `Rooms.calls`."""
@@ -59,7 +59,10 @@ class Visit(Request[Receipt]):
 
 @dataclass(frozen=True)
 class Reminder:
-    """A message for one instance only, from its own timer or through its `self_ref`."""
+    """A message that only the numbered instance of a `Room` actor may receive, and not its successor.
+
+    It is sent by that instance's timer, or through its `self_ref`.
+    """
 
     instance: int
 
@@ -76,7 +79,7 @@ class Instance:
     ended_at: float = math.inf
     """When `on_stop` ended, `on_start` failed, or the process was killed."""
     is_saved: bool = False
-    """Whether the cluster has committed the save from `on_stop`."""
+    """Whether the cluster has committed the write to `Checkpoint` that `on_stop` makes."""
 
     @property
     def is_running(self) -> bool:
@@ -88,7 +91,7 @@ class Instance:
 
 @dataclass(eq=False)
 class Call:
-    """One `ask` or `send` to a room, and what has become of it."""
+    """The record of one `ask` or `send` to a `Room` actor, and of its outcome."""
 
     number: int
     kind: str
@@ -99,18 +102,18 @@ class Call:
     failure: str | None = None
     """The error or dead letter that reported the call, if any."""
     is_refused: bool = False
-    """Whether that report promised that the message is never handled."""
+    """Whether the error or dead letter promised that the message is never handled."""
     is_abandoned: bool = False
-    """Whether the caller was cancelled or killed before it learned the outcome."""
+    """Whether the outcome may stay unknown, because the caller was cancelled, or it or the host crashed."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.number} from {self.node.name} to {self.key} at {self.began:.4f}"
 
 
 class Checkpoint(ReplicatedActor[int]):
-    """A replicated actor that keeps the highest fencing token that a stopping room has saved.
+    """A replicated actor that keeps the highest number sent to it. A stopping `Room` sends its lease's token.
 
-    Saving to it shows that `on_stop` can still reach a leader and a quorum.
+    That write shows that `on_stop` can still reach a leader and a quorum.
     """
 
     def __init__(self) -> None:
@@ -192,7 +195,7 @@ class Rooms:
         """The calls that had no outcome when `without_outcome` last looked, and all later ones."""
         self._last_handled: dict[tuple[Node, str], Call] = {}
         self._undone_above = math.inf
-        """The highest token that survived the latest restore."""
+        """The highest fencing token that the latest restore from a backup kept."""
         self._undone_until = 0.0
         """The time until which a host may still hold a lease of the cluster that the restore replaced."""
         self._first_comparable: dict[str, int] = {}
@@ -201,11 +204,11 @@ class Rooms:
 
     @property
     def is_graceful(self) -> bool:
-        """Whether only graceful operations are under way, which must lose no send and no save."""
+        """Whether nodes only start and stop gracefully at present, so no message or final save may be lost."""
         return self.graceful_since < math.inf or self.is_stopping_all
 
     def running(self, key: str) -> Instance | None:
-        """Return the latest instance of `key`, unless it has ended."""
+        """Return the latest instance of the `Room` actor `key`, or None if it has ended or there is none."""
         return next((each for each in self.instances[key][-1:] if each.is_running), None)
 
     def running_on(self, host: Host) -> list[Instance]:
@@ -216,9 +219,10 @@ class Rooms:
     # ------------------------------------------------------------------------------------------------ instances
 
     def record_start(self, node: Node, key: str, lease: Lease) -> Instance:
-        """Record and return a new instance of a room (ACTOR-109, ACTOR-110).
+        """Record and return a new instance of the `Room` actor `key` (ACTOR-109, ACTOR-110).
 
-        Check that it holds a lease, that no other instance does, and that its fencing token rose if it moved.
+        Check that it holds the lease that entitles it to run, and that no other running instance does. The
+        lease's fencing token must never fall, and must rise when the actor moves to another node.
         """
         world = self._world
         earlier = self.instances[key]
@@ -248,14 +252,17 @@ class Rooms:
             self._world.note(f"{instance} has ended", instance.node.host)
 
     def check_saved(self, instance: Instance) -> None:
-        """Check that an instance which stopped during graceful operations has saved (ACTOR-112)."""
+        """Check that a stopped `Room` instance has saved its state, unless faults are possible (ACTOR-112)."""
         if instance.is_saved:
             self._world.counts["rooms saved"] += 1
         elif self.is_graceful and not instance.node.process.is_over:
             self._world.violate("graceful operations lose no save", str(instance))
 
     def record_crash(self, node: Node) -> None:
-        """Record a node's crash, which may lose its pending calls and those to its rooms (ACTOR-114)."""
+        """Record that a node has crashed (ACTOR-114).
+
+        Its `Room` actors have ended, and pending calls from the node or to those actors may be lost.
+        """
         for instance in self.running_on(node.host):
             instance.ended_at = self._world.clock.now
         for call in self._pending:
@@ -264,10 +271,10 @@ class Rooms:
                 call.is_abandoned = True
 
     def record_restore(self, last_token: int, duration: float, *, restarts_tokens: bool) -> None:
-        """Record a restore from a backup that lacks the leases with fencing tokens above `last_token`.
+        """Relax the checks after a restore from a backup, which makes the cluster forget recent leases.
 
-        Their holders may overlap with new instances for `duration` seconds. With `restarts_tokens`, new tokens
-        are not compared with earlier ones.
+        Instances whose fencing tokens exceed `last_token` may overlap for the next `duration` seconds. With
+        `restarts_tokens`, tokens are counted afresh, so new ones are not compared with earlier ones.
         """
         self._undone_above = last_token
         self._undone_until = self._world.clock.now + duration
@@ -276,7 +283,10 @@ class Rooms:
             self._first_comparable = {key: len(instances) for key, instances in self.instances.items()}
 
     def _spans_restore(self, one: Instance, other: Instance) -> bool:
-        """Return whether two instances of a room may overlap, because a recent restore lost a lease."""
+        """Return whether two instances of one `Room` actor are excused for running at the same time.
+
+        They are if they run on different nodes, and a recent restore from a backup knew neither one's lease.
+        """
         is_recent = self._world.clock.now < self._undone_until
         is_undone = min(one.lease.token, other.lease.token) > self._undone_above
         return is_recent and is_undone and one.node is not other.node
@@ -291,7 +301,11 @@ class Rooms:
         return call
 
     def record_handling(self, instance: Instance, call: Call) -> None:
-        """Check that a message is handled at most once, in order, and by the right instance (ACTOR-111)."""
+        """Record that `instance` handles the message of `call`, and check that it may (ACTOR-111).
+
+        A message must be handled at most once, in its sender's order, by a running instance of the right actor,
+        and never after it was reported as refused.
+        """
         world = self._world
         world.counts["room messages handled"] += 1
         evidence = f"{instance} handles {call}"
@@ -342,7 +356,8 @@ class Rooms:
     def _record_failure(self, call: Call, failure: str, *, is_refused: bool, is_expected: bool) -> None:
         """Record a call's failure, and check that it is allowed (ACTOR-112).
 
-        A refused call must not have been handled, and only expected failures may occur during graceful moves.
+        `is_refused` means that the error promised no effect, so the message must not have been handled. While
+        hosts only join and leave gracefully, a call may fail only if `is_expected`, or if its room is `FLAKY`.
         """
         call.failure = failure
         call.is_refused |= is_refused
@@ -352,9 +367,10 @@ class Rooms:
             self._world.violate("graceful moves and stops fail no call", f"{call}: {failure}")
 
     def without_outcome(self, count: int) -> list[Call]:
-        """Return the calls, among the first `count`, that still have no outcome.
+        """Return those of the first `count` calls to `Room` actors that still have no outcome.
 
-        A call has an outcome once it has been handled, has failed, or may have been lost in a crash.
+        A call has an outcome once it has been handled, has failed, was cancelled, or may have been lost in a
+        crash.
         """
         self._pending = [
             call for call in self._pending if not (call.handler or call.failure or call.is_abandoned)

@@ -29,7 +29,10 @@ PENDING_MAX = 3
 
 @dataclass(slots=True, eq=False)
 class Barrier:
-    """A client waiting at a read barrier. The object also serves as the barrier's key."""
+    """A simulated linearizable read, which waits until its server names a log index that is safe to read at.
+
+    The object is also the key that identifies the read to the Raft core.
+    """
 
     set_at: int
     committed: dict[Members, int]
@@ -39,7 +42,10 @@ class Barrier:
 
 
 class Barriers:
-    """A workload that sets read barriers on random servers and checks the index at which each is passed."""
+    """A workload that asks random servers for a log index that is safe to read at, and checks each answer.
+
+    Such a request is a read barrier, and the server passes it by answering.
+    """
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -65,9 +71,10 @@ class Barriers:
         self.start()
 
     def on_event(self, process: Process, event: Event) -> None:
-        """Confirm a server's pending barriers when an AppendEntries request arrives that was sent after them.
+        """Tell a follower's Raft core when a leader has confirmed its waiting reads, as a real node would.
 
-        The Raft core learns this through a second `BarrierSet` event, which names the leader's connection.
+        An AppendEntries request confirms the reads that began before it was sent. For each, the core gets a
+        second `BarrierSet` event, which names the leader's connection.
         """
         match event:
             case Received(sender, AppendEntriesRequest(term=term, seq=seq), Connection() as via):
@@ -86,9 +93,10 @@ class Barriers:
                 process.raft.step(BarrierSet(barrier, via), process.clock())
 
     def passed(self, process: Process, passed: Iterable[Passed]) -> None:
-        """Check that each passed barrier covers all entries that were committed before it was set.
+        """Check the log index that a server has declared safe for each waiting read, or raise `Violation`.
 
-        Entries committed by a later leader than the one that confirmed the barrier are exempt.
+        A leader must have confirmed the read, and the index must be committed. It must cover every entry
+        committed before the read began, except by a leader of a later term than the confirming one.
         """
         for barrier, index in passed:
             if not isinstance(barrier, Barrier) or barrier not in process.barriers:
@@ -119,7 +127,10 @@ class Barriers:
 
 
 def _require_disk_replaced(process: Process, committed: Configuration) -> None:
-    """Check that the committed configuration no longer lists a lost disk of this server's node (MEMBERS-12)."""
+    """Raise `Violation` if a server serves a read before it has replaced its node's lost disk (MEMBERS-12).
+
+    That is so if the committed membership still lists another server with the same node id.
+    """
     same = {server for server in committed.servers if server.node_id == process.server.node_id}
     if same - {process.server}:
         text = f"{process.server} passes a barrier, and the members are {describe(committed)}"

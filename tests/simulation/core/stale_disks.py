@@ -1,10 +1,11 @@
 """Checks that a server is refused as stale if, and only if, it was restored from an old copy of its disk.
 
-A process that has seen a later storage revision from the server itself must refuse the stale copy
-(HELLO-11). A server with an intact disk must never be reported as stale, however messages are delayed,
-lost or duplicated (LEADER-10). All other rules hold until some process admits the copy. If a process
-that could not have known admits it, the rest of the run proves nothing about safety, because Raft does
-not tolerate forgotten votes and acknowledgments.
+Servers advertise a storage revision, a counter that an old copy sets back. A process that has seen a later
+revision from the server itself must refuse the stale copy (HELLO-11). A server with an intact disk must never
+be reported as stale, however messages are delayed, lost or duplicated (LEADER-10).
+
+All other rules hold until some process admits the copy. If a process that could not have known admits it, the
+rest of the run proves nothing about safety, because Raft does not tolerate forgotten votes and acknowledgments.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 STALE_DISK_ADMITTED = "stale disk admitted"
-"""The verdict of a run in which a process unknowingly admitted a server restored from a stale copy."""
+"""The result of a run in which a process unknowingly admitted a server restored from a stale copy."""
 LOST_WRITES_ADMITTED = "disk with lost writes admitted"
-"""The verdict of a run in which a process unknowingly admitted a server whose disk lost synced writes."""
+"""The result of a run in which a process unknowingly admitted a server whose disk lost synced writes."""
 
 ALWAYS_ENFORCED = frozenset(
     {
@@ -65,17 +66,17 @@ All but the first two concern only a single server and its own disk.
 
 @dataclass(slots=True)
 class DiskCopy:
-    """A point-in-time copy of a disk, with the checker's model of its contents."""
+    """A point-in-time copy of a simulated disk, with the simulator's record of what it should contain."""
 
     store: MemoryStorage
     disk_model: DiskModel
     revision: int
     verdict: str
-    """The verdict that the run gets if a server is admitted with this copy."""
+    """The result to report for the run if a server is admitted with this copy."""
 
 
 class StaleDisks:
-    """A record of which servers run on stale disks, and which processes know enough to refuse them."""
+    """A checker that tracks which servers run on old copies of their disks, and who must refuse them."""
 
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
@@ -83,14 +84,14 @@ class StaleDisks:
         self.copied_servers: set[ServerId] = set()
         """The servers whose disks have been copied."""
         self.admitted_verdict: str | None = None
-        """The run's verdict once a process has admitted a stale disk, and None until then."""
+        """The result to report for the run once a process has admitted a stale disk, and None until then."""
         self._known_revisions: dict[tuple[Process, ServerId], int] = {}
         """The highest storage revision that each process saw from each server before its disk was replaced."""
 
     def copy_disk(self, host: Host, server: ServerId, disk_model: DiskModel, verdict: str) -> DiskCopy:
-        """Return a copy of the synced contents of a host's disk, which a fault can restore later.
+        """Return a copy of the synced contents of a host's disk, with which a fault can later replace the disk.
 
-        `verdict` is the result to report for the run if a server is admitted with that copy.
+        `verdict` is the result to report for the run if the cluster accepts a server that runs on that copy.
         """
         self.copied_servers.add(server)
         shared = host.disk.random  # shared, so that the copy does not repeat ids drawn later
@@ -121,7 +122,10 @@ class StaleDisks:
         self.counters.add("stale disks admitted")
 
     def on_elected(self, process: Process) -> None:
-        """Treat a new leader's stale disk as admitted if it is the only voter, since nobody can refuse it."""
+        """Record that an old disk copy went unnoticed, if a new leader is the only voter and runs on one.
+
+        Such a leader needs no peer, so nobody could refuse it.
+        """
         copy = self.restored.get(process.server)
         configuration = process.chain.configuration
         if copy is not None and configuration is not None and has_quorum(configuration, {process.server}):

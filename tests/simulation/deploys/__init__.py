@@ -1,5 +1,6 @@
-"""Deploy and roll back versions that cannot read each other's rare records: `tools/simulate.py deploys`.
+"""A simulation of deploys and rollbacks, in which some application versions cannot read a few stored records.
 
-`application` defines the versions, and `model` says what the user expects of each member. `world` runs the
-members and compares them with the model, and `run` draws the operator's actions and the faults.
+Run it with `tools/simulate.py deploys`. `application` defines the versions, and `model` says what the user
+expects of each member. `world` runs the members and compares them with the model, and `run` chooses the
+operator's actions and the faults at random.
 """

@@ -57,7 +57,7 @@ class WithAll(Enum):
 
 @dataclass
 class Paint(Job[None]):
-    """A job without a worker, which therefore stays in the store."""
+    """A job that carries a color. No worker runs it, so it stays stored for other versions to decode."""
 
     color: Any
 
@@ -164,9 +164,9 @@ class Room(Actor[None]):
 
 
 async def install_services(system: DistributedActorSystem, record: Callable[[str], None]) -> None:
-    """Give a member a job worker, distributed actors and a singleton of its own.
+    """Give a member a job worker, distributed actors, and a singleton actor named after the member.
 
-    Each calls `record` with its kind, such as "job", whenever it starts.
+    Each job or actor calls `record` when it starts, with "job", "distributed actor" or "singleton".
     """
 
     class RecordedRoom(Room):

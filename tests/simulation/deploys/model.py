@@ -1,8 +1,9 @@
 """A model of whether a starting member may become ready, given the records that it cannot read (ACTOR-96).
 
-The model knows nothing of fingerprints or scans. It says when a member must be refused, and when it must become
-ready. In between, both are correct: the outcome may depend on a race, or on a record that another version wrote
-after a check. There are so few records that even Casty's spot check at startup reads them all.
+Casty checks that a new application version can decode the stored data before the member becomes ready. The
+model ignores how, and only says when a member must be refused, and when it must become ready. In between, both
+are correct: the outcome may depend on a race, or on a record that another version wrote after the check. There
+are so few records that even the sample that Casty decodes at startup includes them all.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Record(NamedTuple):
 
 @dataclass
 class Directory:
-    """The model of a member's data directory: which versions passed the compatibility check there."""
+    """The model of a member's data directory: which application versions were allowed to start on it."""
 
     last_passed: set[Version] = field(default_factory=set[Version])
     """The last version that became ready, and any later ones that may have passed just before they stopped."""
@@ -88,7 +89,11 @@ class Model:
         return ""
 
     def reason_to_idle(self, member: Member, work: str) -> str:
-        """Return why a member must not run this kind of work, or an empty string if it may."""
+        """Return why a member must not run `work`, or an empty string if it may.
+
+        `work` is "transaction", "job", "distributed actor" or "singleton". A member that must not be ready may
+        run none, except transactions if only a peer blocks it and no other voter is known to be able to lead.
+        """
         # If only a peer objects and no voter can take over, refusing all writes would be worse.
         if work == "transaction" and member.version != self.refused_version and not member.can_hand_over:
             return ""
@@ -121,7 +126,7 @@ class Model:
         return directory.reported.issuperset(self.unreadable(member.version))
 
     def _has_peer(self, member: Member) -> bool:
-        """Return whether any running member has been ready, or runs a version detectably unlike `member`'s."""
+        """Return whether some running member has been ready, or can tell that its version is not `member`'s."""
         for peer in self.running.values():
             # Two dynamic versions cannot tell that they differ.
             are_both_dynamic = peer.version.is_dynamic and member.version.is_dynamic
@@ -157,7 +162,11 @@ class Model:
             self.directories[member.name] = Directory({member.version})
 
     def remove(self, member: Member) -> None:
-        """Record that a member has stopped, and that its version may have passed the compatibility check."""
+        """Record that a member has stopped.
+
+        Unless it had to be refused, its directory may now have accepted its version, even if it was never
+        ready.
+        """
         self._stopped[member.name] = self.running.pop(member.name)
         directory = self.directories[member.name]
         if not self.reason_to_refuse(member) and directory.last_passed != {member.version}:
@@ -173,7 +182,7 @@ class Model:
             member.blockers = [(record, peer) for record, peer in member.blockers if peer.name != name]
 
     def release(self, gone: Record | Member, *, except_for: Container[str] = ()) -> None:
-        """Stop expecting `gone`, a record or a peer, to keep members from becoming ready.
+        """Stop requiring members to stay unready because of `gone`, a deleted record or a departed peer.
 
         The members named in `except_for` are left unchanged.
         """

@@ -71,7 +71,7 @@ DEFAULT_DESCRIPTOR_LIMIT: Final = 256
 
 
 def replace(owner: object, name: str, value: object) -> None:
-    """Set an attribute that type checkers consider constant or unknown."""
+    """Call `setattr`, for an attribute that type checkers would not allow to be assigned directly."""
     setattr(owner, name, value)
 
 

@@ -1,7 +1,8 @@
 """Builds flawed packet captures of correct nodes, and computes which frames each still contains whole.
 
-Unlike `damage`, this module never changes a byte. A capture may start late, miss, repeat, reorder and truncate
-packets, and be merged with the capture of another host whose clock differs. All times are in microseconds.
+Unlike the module `damage`, this one never changes a byte. A capture may start late. It may miss, repeat,
+reorder and truncate packets, and be merged with the capture of another host whose clock differs. All times are
+in microseconds.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class Direction(NamedTuple):
 
 
 class Transmission(NamedTuple):
-    """An IP packet with `size` bytes of a stream from `offset` on. `hosts` are the nodes at its two ends."""
+    """An IP packet that carries `size` bytes of a TCP stream, starting at `offset`.
+
+    `hosts` are the two nodes of its connection.
+    """
 
     time: int
     hosts: frozenset[str]
@@ -42,7 +46,7 @@ class Transmission(NamedTuple):
 
 
 class Faults(NamedTuple):
-    """The faults of a capture. All but `start` and `skew` are probabilities per packet."""
+    """The flaws to give a packet capture. All but `start` and `skew` are probabilities per packet."""
 
     start: float
     """The fraction of the packets that were sent before the capture started."""
@@ -185,10 +189,10 @@ class Capture:
         return pcap(Packet(each.packet, each.time * 1000, _HEADER_BYTES + each.size) for each in self._packets)
 
     def frames(self) -> Iterable[list[tuple[bytes, int | None]]]:
-        """Yield a list of (encoded frame, time) pairs for each direction of each connection.
+        """Yield the frames that were sent, as one list of (bytes, time) pairs per direction of each connection.
 
-        A frame's time is when all its bytes had been captured, counted from the first packet. It is None if a
-        byte is missing.
+        The time is when the capture first had all of the frame's bytes, in microseconds since its first packet.
+        It is None if the capture lacks a byte.
         """
         first_copies: dict[Direction, dict[int, int]] = defaultdict(dict)
         for each in reversed(self._packets):

@@ -18,9 +18,10 @@ from wire_dump.cli import main
 
 
 def saved(script: Script, folder: Path, *, started: str) -> Outcome:
-    """Run a conformance case whose trace is `script`, keep its artifacts in `folder`, and return its outcome.
+    """Have the conformance suite judge the traffic in `script` as a test case, and return the outcome.
 
-    `started` lists the nodes to record as started by the suite, separated by spaces.
+    The case's artifacts, such as its capture, are kept in `folder`. `started` lists the nodes under test,
+    separated by spaces; the others count as played by the suite.
     """
 
     async def run(env: CaseEnv) -> None:

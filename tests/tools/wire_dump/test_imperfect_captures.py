@@ -1,4 +1,7 @@
-"""An imperfect capture of correct nodes yields no violation, no invented frame and no wrong time."""
+"""Tests of wire-dump on captures with lost, repeated, reordered or truncated packets.
+
+It must not blame a correct node, invent a frame or show a wrong time, but must still report a proven violation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A capture on a pipe shows its frames while the pipe stays open, and Ctrl-C loses none of them."""
+"""Tests that wire-dump shows frames from a pipe while it is still open, and loses none of them on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -57,9 +57,10 @@ type Watch = Callable[[list[tuple[float, bytes]]], dict[bytes, float]]
 
 @pytest.fixture
 def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
-    """Return a function that reads timed writes from a pipe, and returns the time at which each frame appeared.
+    """Return a function that feeds (time, bytes) writes to wire-dump's reader through a simulated pipe.
 
-    The pipe is closed after ten seconds.
+    It returns the time at which each frame appeared, keyed by the frame's bytes. The pipe is closed after ten
+    seconds of virtual time.
     """
 
     def read(writes: list[tuple[float, bytes]]) -> dict[bytes, float]:
@@ -112,7 +113,7 @@ def test_other_traffic_does_not_delay_a_quiet_connection(watch: Watch) -> None:
 
 
 def test_each_missing_packet_has_time_to_be_retransmitted(watch: Watch) -> None:
-    """A retransmitted frame is still shown after the wait for an older lost packet has expired."""
+    """Giving up on one lost packet does not cut short the wait for a later one to be retransmitted."""
     tcp = behind_a_lost_packet().send(BEATS[2]).send(BEATS[3])
     writes = [(0.0, pcapng(tcp.packets))]
     retransmitted = heartbeat("n1", 4)

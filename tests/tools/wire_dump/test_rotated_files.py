@@ -1,4 +1,4 @@
-"""Several capture files are read as one capture."""
+"""Tests that wire-dump reads several capture files, such as those that tcpdump rotates, as one capture."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def conversation() -> list[Packet]:
 
 
 def rotated(folder: Path, packets: list[Packet]) -> list[Path]:
-    """Split the packets over capture files of mixed formats, add an empty one, and return the paths by name."""
+    """Split the packets over capture files of mixed formats, add an empty file, and return the sorted paths."""
     for number, batch in enumerate(batched(packets, 3)):
         formats = [
             pcap(batch),

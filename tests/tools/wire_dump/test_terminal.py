@@ -1,4 +1,4 @@
-"""No command lets a hostile trace or capture send control characters to the terminal."""
+"""Tests that wire-dump escapes control characters from a hostile trace, and fits summaries in 80 columns."""
 
 from __future__ import annotations
 

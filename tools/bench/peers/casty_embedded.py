@@ -130,7 +130,7 @@ type SiteMessage = AddToIndex | GetPage | LikeMany | CountLikes
 
 
 class Site(ReplicatedActor[SiteMessage]):
-    """An index of article numbers, which also runs the transactions that span several articles."""
+    """An actor that lists the blog's articles in pages, and runs transactions that span several articles."""
 
     def __init__(self) -> None:
         self.index = Table[int, None]()

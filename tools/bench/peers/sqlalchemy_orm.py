@@ -43,7 +43,10 @@ class Article(Base):
 
 
 class OrmStore:
-    """A `Store` that uses a synchronous `Session` for each call. A page is one query with a join."""
+    """The blog benchmark's `Store` on SQLAlchemy's ORM, with a synchronous `Session` for each call.
+
+    A page of articles is loaded with its authors in one query.
+    """
 
     def __init__(self, engine: Any) -> None:
         self._sessions = orm.sessionmaker(engine)

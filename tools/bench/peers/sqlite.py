@@ -61,7 +61,10 @@ def summary_of(row: Sequence[Any], profile: Profile | None = None) -> Summary:
 
 
 class SqliteStore:
-    """A `Store` that calls SQLite on the event loop, which is cheapest. Concurrent writes commit one by one."""
+    """The blog benchmark's `Store` on sqlite3.
+
+    It blocks the event loop, which costs less CPU time than a thread. Concurrent writes thus commit one by one.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection

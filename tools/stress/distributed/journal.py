@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 
 class Record(NamedTuple):
-    """One line of a journal: an actor instance started, handled a message or stopped."""
+    """One line of a host's journal file: an actor instance started, handled a message or stopped."""
 
     time: float
     event: Literal["start", "message", "stop"]
@@ -31,7 +31,7 @@ class Record(NamedTuple):
 
 
 class Instance(NamedTuple):
-    """The period in which one instance of an actor was entitled to run."""
+    """One run of a distributed actor in one process, from its start until it stopped or its lease expired."""
 
     began: float
     ended: float
@@ -41,7 +41,10 @@ class Instance(NamedTuple):
 
 
 def read_records(folder: Path) -> dict[str, list[Record]]:
-    """Return the records of all journals by actor key, in order of time."""
+    """Read the `*.journal` files in `folder`, and return each actor key's records in order of time.
+
+    An incomplete last line, which a killed process may leave, is ignored.
+    """
     by_key = defaultdict[str, list[Record]](list)
     for path in folder.glob("*.journal"):
         *lines, _torn = path.read_text(encoding="utf-8").split("\n")
@@ -52,7 +55,7 @@ def read_records(folder: Path) -> dict[str, list[Record]]:
 
 
 def instances_of(records: Iterable[Record]) -> list[Instance]:
-    """Return the instances that wrote one key's records, in the order in which they started."""
+    """Return the runs of one distributed actor, oldest first, given its journal records in order of time."""
     by_instance = defaultdict[tuple[int, int], list[Record]](list)
     for record in records:
         by_instance[record.process, record.instance].append(record)

@@ -23,7 +23,7 @@ from casty.types import Lease
 from stress.distributed.journal import Record
 
 HOOK_SECONDS: Final = 0.02
-"""How long each handler and hook waits, as if for I/O, so that some are running when a shard moves."""
+"""How long each handler and hook waits, as if for I/O, so that some are running when actors change hosts."""
 
 SHUTDOWN_SECONDS: Final = 10.0
 """The `shutdown_timeout` of every node, which is Casty's default."""
@@ -63,7 +63,10 @@ class Room(Actor[int]):
 
 
 class Checkpoint(ReplicatedActor[int | None]):
-    """A replicated actor that holds a counter's saved value. A number sets it, and None only reads it."""
+    """A replicated actor that stores the count of a `Counter` actor, and replies with it.
+
+    An integer message sets the count, and None only reads it.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -75,7 +78,10 @@ class Checkpoint(ReplicatedActor[int | None]):
 
 
 class Counter(Actor[None]):
-    """A distributed actor that counts messages in memory. On stop, it calls a room and saves the count."""
+    """A distributed actor that counts messages in memory, starting from the count in its `Checkpoint`.
+
+    When it stops, it first asks a `Room` actor, whose host may be stopping too, and then saves the count.
+    """
 
     def __init__(self, key: str, lease: Lease) -> None:
         self._key = key
@@ -115,9 +121,10 @@ class Idle(Actor[None]):
 async def serve(
     system: DistributedActorSystem, *, folder: str, hosts_idle: bool
 ) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Run a node that hosts the distributed actors, and yield a function that reports its shards and term.
+    """Run a node that hosts the stress test's actors, and yield a function that reports its status.
 
-    Afterwards, write to a file in `folder` how long the shutdown took and how many idle actors stopped.
+    The status has what the node hosts, its Raft term, and whether it leads. It hosts `Idle` actors only with
+    `hosts_idle`. Afterwards, a file in `folder` says how long the shutdown took and how many of those stopped.
     """
     parts = parts_of(system)
     stopped: list[str] = []

@@ -139,7 +139,7 @@ class Hosts:
         return {name: await self.nodes.report(name) for name in self.nodes.running}
 
     async def wait_until_balanced(self) -> None:
-        """Wait until every shard of the `Room` actors is being served, evenly across the running nodes."""
+        """Wait until the running nodes have divided all shards (groups of keys) of `Room` actors evenly."""
         shards: dict[str, int] = {}
         async for _ in polls(lambda: f"the shards were not divided evenly: {shards}"):
             for name, report in (await self.reports()).items():
@@ -207,10 +207,11 @@ def check_journals(folder: Path, traffic: Traffic) -> None:
 
 
 async def shut_down_large_host(hosts: Hosts, client: DistributedActorSystem, name: str, actors: int) -> None:
-    """Restart a node as the only host of `actors` idle actors, and then shut it down gracefully.
+    """Restart a node as the only host of `actors` idle actors, and check its graceful shutdown.
 
     It must stop every actor within its `shutdown_timeout`, and cause no election other than a leadership
-    transfer. A member is made the leader first, because a stalled leader is what would cause one.
+    transfer. If the node is a member, it is made the leader first, because only a stalled leader would cause an
+    election.
     """
     await hosts.nodes.end([name], gracefully=True)
     await hosts.start(name, hosts_idle=True)
@@ -244,7 +245,10 @@ async def shut_down_large_host(hosts: Hosts, client: DistributedActorSystem, nam
 
 
 async def stop_together(hosts: Hosts, actors: int) -> None:
-    """Send SIGTERM to every node while `actors` counters are busy, and check that all of them have saved."""
+    """Send SIGTERM to every node while `actors` `Counter` actors are busy, and then restart the members.
+
+    Raise CheckError unless each actor's saved count includes every message that it had answered.
+    """
     for name in (*MEMBERS, *NON_MEMBERS):
         if name not in hosts.nodes.running:
             await hosts.start(name)

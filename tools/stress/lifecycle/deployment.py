@@ -1,4 +1,4 @@
-"""`Deployment` runs the shop's processes and the `casty` command in one folder, as an operator would."""
+"""Runs the processes of the `lifecycle` stress test, and `casty` commands, as an operator would."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ TRANSACTION_SECONDS: Final = 10.0
 
 
 class Deployment:
-    """The processes of the drill, each with a log in `folder`. Leaving `async with` kills any that remain."""
+    """The nodes, workers and web servers of the `lifecycle` stress test, each with a log in `folder`.
+
+    Leaving `async with` kills any that are still running.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -62,9 +65,10 @@ class Deployment:
         }
 
     def build_release(self, name: str, edits: Mapping[str, str]) -> None:
-        """Copy the shop as the release `name`, which new processes will run.
+        """Copy the application package `shop` as the release `name`, which new processes will run.
 
-        Each key of `edits` is replaced with its value in the copy's `actors.py`.
+        Each key of `edits` is replaced with its value in the copy's `actors.py`. Raise CheckError if one is
+        missing.
         """
         package = self.folder / "releases" / name / "shop"
         shutil.copytree(Path(__file__).with_name("shop"), package, ignore=shutil.ignore_patterns("__pycache__"))
@@ -99,7 +103,10 @@ class Deployment:
             raise CheckError(f"{name} did not start, and exited with status {status}: {reason}")
 
     async def start_web(self, name: str, **options: object) -> None:
-        """Start a web server. It embeds a node if the options have a `directory`, and otherwise connects."""
+        """Start the application's web server, and wait until it listens.
+
+        The options go to `casty.embedded` if they include `directory`, and otherwise to `casty.connect`.
+        """
         await self._spawn(name, ["shop.web", json.dumps([self.ports[name], options])], {})
         await self._wait_until_listening(name)
 
@@ -112,7 +119,7 @@ class Deployment:
         await self._wait_until_listening(name)
 
     async def start_members(self, *names: str) -> None:
-        """Start these production members concurrently. Only n1 may form a cluster, and the others only join."""
+        """Start these members of the main cluster concurrently. Only n1 may form a cluster; the others join."""
         async with asyncio.TaskGroup() as group:
             for name in names:
                 arguments = f"shop.actors:setup --node-id {name} --persistence-dir {name} --archive backups"
@@ -163,11 +170,11 @@ class Deployment:
             await asyncio.sleep(1)
 
     async def administer(self, arguments: str) -> str:
-        """Run a `casty` command on production as its administrator, with retries, and return its output."""
+        """Run a `casty` command as the main cluster's administrator, with retries, and return its output."""
         return await self.casty(arguments, self.variables("ops"), retry=True)
 
     async def find_leader(self) -> str:
-        """Wait until `casty status` finds production healthy, and return the name of its leader."""
+        """Wait until `casty status` finds the main cluster healthy, and return the name of its leader."""
         report = await self.administer("status")
         rows = [line.split() for line in report.splitlines()]
         return next(row[0] for row in rows if row[1:2] == ["leader"])

@@ -1,4 +1,4 @@
-"""The history that the clients record, and the checks of a cluster's data against it.
+"""The writes that the `lifecycle` stress test's clients made, and checks of a cluster's data against them.
 
 All times are Unix times in seconds. The clients and members share one machine, and therefore one clock.
 """
@@ -22,7 +22,10 @@ WINDOW_SECONDS: Final = 15.0
 
 @dataclass
 class Write:
-    """A client's record of one order or basket item. Its writes are sequential, numbered from 0."""
+    """A client's record of one write: an order that it placed, or an item that it put in its shopping basket.
+
+    Each client makes one write at a time, and numbers them from 0.
+    """
 
     client: str
     number: int
@@ -37,7 +40,7 @@ class Write:
 
 
 class Stored(NamedTuple):
-    """What a cluster or an export has for one client: a count of its writes, and their prices by number."""
+    """One client's data in a cluster or an SQLite export: its count of writes, and their prices by number."""
 
     writes: int
     prices: dict[int, int]
@@ -93,7 +96,10 @@ def check_window(cut: Cut, moment: float) -> float:
 
 
 def check_time(cut: Cut, until: float) -> None:
-    """Raise CheckError unless a restore to the time `until` kept every earlier write and no later one."""
+    """Raise CheckError unless a restore to the time `until` kept every earlier write and no later one.
+
+    `cut` says which writes the restore kept and which it lost.
+    """
     for write in cut.kept:
         is_later = write.transaction_time is not None and write.transaction_time > until
         if is_later or write.began > until + CLOCK_LAG_SECONDS_MAX:
@@ -105,7 +111,10 @@ def check_time(cut: Cut, until: float) -> None:
 
 
 def check_statement(customer: str, statement: Statement) -> None:
-    """Raise CheckError unless a customer's orders match the unique index, and no timer or job acted twice."""
+    """Raise CheckError if the unique index does not list exactly a customer's orders, or one was charged twice.
+
+    An order's timer must fire at most once, and its charge must not precede that.
+    """
     keys = [f"{customer}-{order.number}" for order in statement.orders]
     if statement.indexed != keys:
         wrong = sorted(set(statement.indexed) ^ set(keys))
@@ -116,7 +125,7 @@ def check_statement(customer: str, statement: Statement) -> None:
 
 
 def unpaid_orders(statements: Mapping[str, Statement]) -> list[tuple[str, int]]:
-    """Return the customer and number of each order that still waits for its timer or its job."""
+    """Return the customer and number of each order that no job has charged yet."""
     return [
         (customer, order.number)
         for customer, statement in statements.items()
@@ -128,7 +137,10 @@ def unpaid_orders(statements: Mapping[str, Statement]) -> list[tuple[str, int]]:
 def check_charged_by(
     statements: Mapping[str, Statement], orders: Collection[tuple[str, int]], worker: str
 ) -> None:
-    """Raise CheckError unless `worker` has charged the orders, which are given by customer and number."""
+    """Raise CheckError unless `worker` alone has charged each of `orders`, and there is at least one.
+
+    `orders` has (customer, order number) pairs, and `statements` has each customer's stored data.
+    """
     if not orders:
         raise CheckError(f"there was no order for {worker} to charge")
     for customer, number in orders:

@@ -58,12 +58,15 @@ def report(text: str) -> None:
 
 
 def timestamp(seconds: int) -> str:
-    """Format a Unix time for `--until`."""
+    """Format a Unix time in UTC for the `--until` option of `casty restore` and `casty export`."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 class Drill:
-    """The steps of the drill. Each continues from the state in which the previous one left the shop."""
+    """The steps of the `lifecycle` stress test, which deploy, damage and restore a small shop application.
+
+    Each step continues from the state that the previous one left.
+    """
 
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
@@ -96,7 +99,7 @@ class Drill:
             await self.check_production()
 
     async def check_production(self) -> None:
-        """Check that production has every acknowledged write, and has run each order's timer and job."""
+        """Check that the main cluster has every acknowledged write, and has run each order's timer and job."""
         cut = await self.traffic.compare(self.website)
         check_complete(cut)
         statements = await self.traffic.wait_until_paid(self.website)
@@ -104,7 +107,7 @@ class Drill:
         report(f"ok: {orders} orders, each indexed and charged once, and {len(cut.kept) - orders} basket items")
 
     async def check_worker(self, worker: str, *, since: float) -> None:
-        """Check that `worker` has charged every order that was placed after the given time."""
+        """Check that the job worker `worker` has charged every order placed after the Unix time `since`."""
         writes = [write for write in self.traffic.writes if write.client in CUSTOMERS and write.began > since]
         statements = await self.traffic.wait_until_paid(self.website)
         check_charged_by(statements, [(write.client, write.number) for write in writes], worker)
@@ -151,16 +154,20 @@ class Drill:
         return destroyed
 
     async def accept_loss(self, destroyed: float) -> None:
-        """Check that a restore lacks only writes from just before the time `destroyed`, and forget those."""
+        """Check that a restore lost only writes from just before the disks were lost at the time `destroyed`.
+
+        Then remove those writes from the clients' history, so that later checks do not expect them.
+        """
         cut = await self.traffic.compare(self.website)
         seconds = check_window(cut, destroyed)
         report(f"restored {len(cut.kept)} writes; the last {seconds:.1f} s are lost ({len(cut.lost)} writes)")
         self.traffic.forget_lost(cut)
 
     async def replace_cluster(self, until: int | None = None) -> None:
-        """Restore n1 from the archive as its new owner, optionally to the time `until`, and add n2 and n3.
+        """Build a new cluster from the backup archive: restore n1, and add n2 and n3.
 
-        Background work stays paused until `casty actors resume`.
+        The restore goes to the Unix time `until`, if given, and the new cluster takes over writing to the
+        archive. Timers and jobs stay paused until `casty actors resume`.
         """
         option = "" if until is None else f" --until {timestamp(until)}"
         await self.deployment.casty(f"restore backups n1 --node-id n1{option} --take-over")
@@ -220,9 +227,9 @@ class Drill:
         report("the worker's certificate cannot read a customer")
 
     async def wait_for_refusal(self, reason: str) -> None:
-        """Query a customer with the `payments` worker's certificate until the error mentions `reason`.
+        """Wait until the cluster refuses the `payments` worker's certificate with an error that has `reason`.
 
-        Raise CheckError if the query succeeds or time runs out.
+        Each attempt queries a customer actor. Raise CheckError if a query succeeds or time runs out.
         """
         cert, key, _ = self.deployment.tls_files("payments")
         tls = casty.TLS(cert, key, str(self.folder / "first-ca.pem"))

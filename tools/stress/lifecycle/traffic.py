@@ -39,7 +39,10 @@ class Website:
         self.port = port
 
     async def call(self, handler: str, *arguments: object) -> Any:
-        """Call a handler, retrying through restarts and failovers, and return its result."""
+        """Call a handler of the web server, retrying through restarts and failovers, and return its result.
+
+        Raise CheckError on any other error, or after `RETRY_SECONDS`.
+        """
         deadline = time.monotonic() + RETRY_SECONDS
         while True:
             response = await self._request([handler, *arguments])
@@ -161,9 +164,9 @@ class Traffic:
         return check_prefix(self.history, stored)
 
     def compare_export(self, path: Path) -> Cut:
-        """Return which of the clients' writes the SQLite file of `casty export` has, and which it lacks.
+        """Return which of the clients' writes the SQLite export at `path` has, and which it lacks.
 
-        Raise CheckError unless it has exactly the writes up to some point.
+        Raise CheckError unless it has exactly the writes up to some point in time.
         """
         stored = {client: Stored(0, {}) for client in self.history}
         with closing(sqlite3.connect(path)) as database:

@@ -1,4 +1,4 @@
-"""Actors for the upgrade drill, which the old Casty version stores and the new one must index uniquely."""
+"""Actors with which the `upgrade` stress test builds a unique index over data from the old Casty version."""
 
 from __future__ import annotations
 

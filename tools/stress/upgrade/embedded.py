@@ -65,9 +65,10 @@ class Embedded(Processes):
         await self._start(NAME, version, "embedded", directory=str(self._nodes.folder / directory), **options)
 
     async def _verify(self, replies: dict[Transfer, Reply], statements: list[Statement]) -> list[Statement]:
-        """Check that the accounts equal `statements`, and that each resent transfer gets its original reply.
+        """Check that the node has kept its data, then make more transfers and return the accounts' new state.
 
-        Then make more transfers, and return the accounts' new statements.
+        The accounts must equal `statements`, and each transfer in `replies` must get the same reply when
+        resent.
         """
         node = f"the embedded node ({self.versions[NAME]})"
         if await self._statements(NAME) != statements:

@@ -20,7 +20,7 @@ class IndexedAccount(account_class(0)):  # type: ignore[misc] # mypy cannot foll
 
 
 class Inspector(ReplicatedActor[int]):
-    """An actor that reads both indexes and the accounts in one transaction.
+    """An actor that reads the indexes of accounts and of cards, and the accounts, in one transaction.
 
     Its message is the number of accounts. It replies with two lists of rows: the entries of the indexes, and
     what they should be.

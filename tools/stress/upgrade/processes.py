@@ -91,7 +91,10 @@ class Processes:
                 raise CheckError(f"{name} exited unexpectedly; {name}.log says why") from None
 
     async def _polls(self, failure: Callable[[], str]) -> AsyncIterator[None]:
-        """Yield until the caller leaves its loop. Raise CheckError if time runs out or a process exits."""
+        """Drive a polling loop: yield every `POLL_SECONDS` until the caller leaves its `async for`.
+
+        Raise CheckError if a process exits, or with the text of `failure()` after `WAIT_SECONDS`.
+        """
         deadline = time.monotonic() + WAIT_SECONDS
         while time.monotonic() < deadline:
             yield
@@ -132,10 +135,10 @@ class Processes:
             raise CheckError(f"{name} ({self.versions[name]}) has store format {found}; expected {expected}")
 
     async def _check_features(self, names: Sequence[str]) -> None:
-        """Check the indexes and distributed actors through each of these processes, waiting until they answer.
+        """Check that indexes and distributed actors work through each named process, waiting until they answer.
 
-        The indexes must match their actors and reject a duplicate, and all must reach one instance of each
-        room.
+        The indexes must match their actors, and the unique one must reject a duplicate. All the processes must
+        reach the same instance of each distributed actor.
         """
         for name in names:
             await self._check_index(name)

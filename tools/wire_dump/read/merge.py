@@ -46,7 +46,10 @@ class _File:
         self.nanoseconds = first.nanoseconds if isinstance(first, Packet) else 0
 
     def take(self) -> Packet | Corruption | None:
-        """Return the next packet, or None at the end of the file, and look ahead to the one after it."""
+        """Consume and return the next packet or report of corruption, or None at the end of the file.
+
+        Also read one item ahead, to update `nanoseconds`.
+        """
         packet = self._next or next(self.packets, None)
         self._next = next(self.packets, None)
         if isinstance(self._next, Packet):

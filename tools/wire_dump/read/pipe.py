@@ -24,7 +24,10 @@ TICK_SECONDS: Final = 0.1
 
 
 class Tick:
-    """A notice that the reader has spent another `TICK_SECONDS` waiting for its input."""
+    """A notice to the decoder that another `TICK_SECONDS` have been spent waiting for input from a pipe.
+
+    It lets the decoder release frames that it holds back for data that may never come.
+    """
 
 
 def is_pipe(file: object) -> bool:
@@ -38,8 +41,8 @@ def is_pipe(file: object) -> bool:
 class Pipe:
     """A pipe that can be read with a timeout, and that Ctrl-C ends as if the writer had closed it.
 
-    A `KeyboardInterrupt` would discard the frames that the stages still hold, so the pipe handles SIGINT until
-    it is closed. A second Ctrl-C raises `KeyboardInterrupt` as usual.
+    A `KeyboardInterrupt` would discard the frames that the decoder still holds back, so the pipe handles SIGINT
+    until it is closed. A second Ctrl-C raises `KeyboardInterrupt` as usual.
     """
 
     def __init__(self, file: io.FileIO) -> None:

@@ -1,7 +1,8 @@
-"""The shop's actors and its job.
+"""The actors and the job of the shop, the application that the `lifecycle` stress test runs.
 
 A customer places an order in one transaction. The order has a unique reference, and sets a timer that enqueues
-a job to charge it. A basket is a distributed actor, which saves each change to a fenced checkpoint.
+a job to charge it. A shopping basket is a distributed actor. It saves each change to a replicated `Checkpoint`
+actor, which refuses writes from a superseded instance of the basket.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class Delete(Internal):
 
 @dataclass(frozen=True)
 class Describe(Query[tuple[int, int, list[str]] | None]):
-    """A query for an order's price, how often its timer has fired, and the results of its jobs."""
+    """A query for an order's price, how often its timer has fired, and the workers that have charged it.
+
+    The reply is None if the order does not exist.
+    """
 
 
 type OrderMessage = Create | ChargeDue | Done[Charge] | Delete | Describe
@@ -93,7 +97,10 @@ class Order(ReplicatedActor[OrderMessage]):
 
 @dataclass(frozen=True)
 class PlaceOrder(Request[tuple[float, int]]):
-    """A request to create an order. The reply is the transaction's time and the number of orders it deleted."""
+    """A request to a customer actor to create an order, and to delete all but its last `KEPT_ORDERS`.
+
+    The reply is the transaction's time and the number of deleted orders.
+    """
 
     number: int
     cents: int
@@ -114,7 +121,10 @@ class OrderRow:
 
 @dataclass(frozen=True)
 class Statement:
-    """A customer's data. `indexed` has the key of the order that the index returns for each reference."""
+    """A customer's count of placed orders, its stored orders, and its entries in the orders' unique index.
+
+    `indexed` has the actor keys that the index returns for the customer's order references, in order.
+    """
 
     writes: int
     orders: list[OrderRow]
@@ -166,7 +176,7 @@ def reference_of(customer: str, number: int) -> str:
 
 
 class FencedError(casty.ApplicationError):
-    """A newer instance of the basket has loaded the checkpoint."""
+    """A `Checkpoint` refused a shopping basket actor, because a newer instance of it has taken over."""
 
 
 @dataclass(frozen=True)
@@ -209,9 +219,9 @@ class ListItems(Request[dict[int, int]]):
 
 
 class Basket(casty.Actor[AddItem | ListItems]):
-    """A distributed actor that saves each new item to its `Checkpoint`, and lists its items from memory.
+    """A shopping basket: a distributed actor that saves its items to a replicated `Checkpoint` actor.
 
-    A second instance or a stale checkpoint would therefore show up as lost items.
+    It lists them from memory, so a second instance or a stale checkpoint would show up as lost items.
     """
 
     def __init__(self, key: str, lease: Lease) -> None:

@@ -54,7 +54,7 @@ async def inspect_customer(cluster: ClusterHandle, name: str, limit: int) -> obj
 
 
 async def is_reference_taken(cluster: ClusterHandle, name: str, number: int) -> object:
-    """Try to create a second order with an order's reference, and return whether the index refused it."""
+    """Try to duplicate order `number` of the customer `name`, and return whether the unique index refused."""
     duplicate = actors.Create(actors.reference_of(name, number), cents=1)
     try:
         await cluster.ref("order/duplicate", actors.Order).ask(duplicate, timeout=CALL_SECONDS)
@@ -82,7 +82,10 @@ HANDLERS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
 
 
 async def respond(cluster: ClusterHandle, name: str, *arguments: object) -> dict[str, object]:
-    """Run a handler, and return its `result`, the reason to `retry`, or an unexpected `error`."""
+    """Run the request handler `name`, and return the response as a dict with one key.
+
+    The key is "result" on success, "retry" for an error that a failover can cause, and "error" for any other.
+    """
     handler = HANDLERS[name]
     try:
         return {"result": await handler(cluster, *arguments)}
