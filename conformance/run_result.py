@@ -1,4 +1,4 @@
-"""The outcomes of a whole run, and the exit status that they lead to."""
+"""The outcomes of all cases in a run of the conformance suite, and the exit status that they lead to."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SKIPPED: Final = (State.SKIP, State.UNSUPPORTED)
 
 
 class Exit(IntEnum):
-    """The exit status of a run."""
+    """The exit status of a run of the conformance suite."""
 
     CONFORMS = 0
     FAILED = 1
@@ -24,7 +24,11 @@ class Exit(IntEnum):
 
 
 def failing(*, strict: bool) -> set[State]:
-    """Return the case states that make a run fail. With `strict`, a broken SHOULD rule (NONSTRICT) counts."""
+    """Return the results of a case that make the whole run fail.
+
+    They are a failure (FAIL), a pass where a failure was expected (XPASS) and, with `strict`, a broken SHOULD
+    rule (NONSTRICT).
+    """
     return {State.FAIL, State.XPASS, *([State.NONSTRICT] if strict else [])}
 
 
@@ -41,7 +45,7 @@ class Run:
     """Messages about errors outside any case, such as a crashed worker process."""
 
     def unexpected_skips(self, expected_skips: Collection[str]) -> list[Outcome]:
-        """Return the SKIP and UNSUPPORTED outcomes of the cases whose ids are not in `expected_skips`."""
+        """Return the outcomes of skipped and unsupported cases, except those in `expected_skips`."""
         return [each for each in self.outcomes if each.state in _SKIPPED and each.case not in expected_skips]
 
     def status(
@@ -52,9 +56,10 @@ class Run:
         Args:
             selected: The number of outcomes expected. A missing outcome is a harness error.
             strict: Whether a broken SHOULD rule fails the run.
-            expected_skips: The ids of the cases that the baseline file lists under `[skip]`. Any other case
+            expected_skips: The ids of the cases that the user expects to be skipped. Any other case
                 that could not complete its checks (INCOMPLETE) makes the run inconclusive.
-            forbids_skips: Whether a SKIP or UNSUPPORTED case outside `expected_skips` does so too.
+            forbids_skips: Whether a skipped or unsupported case outside `expected_skips` also makes the run
+                inconclusive.
         """
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:

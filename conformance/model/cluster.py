@@ -1,4 +1,4 @@
-"""The cluster for model-based tests: the real node under test, and the simulated peers around it.
+"""The cluster for tests that compare a real node with a model of Raft: that node, and simulated peers.
 
 All messages that the node sends to these peers go into one queue.
 """
@@ -23,7 +23,7 @@ from conformance.wire.message import Entry, Message, encode_configuration, messa
 from conformance.wire.value import pack
 
 LONG_ELECTION_MS: Final = 3_600_000
-"""The node's default election timeout. It never expires in a trial, so only steps make the node act."""
+"""The node's default election timeout. It never expires in a test, so the node acts only when prompted."""
 SHORT_ELECTION_MS: Final = 160
 """The election timeout for steps that test timers, before it is multiplied by `--scale`."""
 HEARTBEAT_MS: Final = 70
@@ -31,7 +31,10 @@ HEARTBEAT_MS: Final = 70
 
 
 class PeerWithoutBatches(Peer):
-    """A simulated peer without support for store batches, so the node appends none (REQUEST-6)."""
+    """A simulated peer that advertises no support for log entries with batches of replicated actors' writes.
+
+    The node under test therefore appends no such entries of its own (REQUEST-6).
+    """
 
     def peers(self, *known: tuple[str, str]) -> Message:
         return message("PEER_LIST.peers", self.node_id, peers=list(known), commands=pack([[""], None]))
@@ -55,9 +58,9 @@ class _MergedInbox(Inbox):
 
 
 class TrialCluster:
-    """The cluster of one random trial: the real node n1, and the simulated peers n2, n3 and so on.
+    """The cluster of one random test run: the real node n1, and the simulated peers n2, n3 and so on.
 
-    One more peer, the observer n9, is a learner that acknowledges every entry at once.
+    One more peer, n9, is a non-voter that acknowledges every entry at once.
     """
 
     def __init__(self, env: CaseEnv, plan: Plan) -> None:
@@ -95,7 +98,7 @@ class TrialCluster:
 
     @property
     def has_short_timeout(self) -> bool:
-        """Whether the node's election timeout is short enough to expire during the trial."""
+        """Whether the node's election timeout is short enough to expire during a test, instead of an hour."""
         return self.node.launch.election_ms != LONG_ELECTION_MS
 
     async def begin(self) -> tuple[Entry, bool]:
@@ -131,8 +134,8 @@ class TrialCluster:
 
         Args:
             peer: The simulated peer.
-            loss: What the peer loses. With "connections" it keeps its identity, with "process" it gets a new
-                boot id, and with "disk" it also gets a new storage id (FORM-1).
+            loss: What the peer loses. With "connections" it keeps its identity. With "process" it appears to
+                have restarted, and with "disk" to have restarted on a new disk (FORM-1).
         """
         boot_id = peer.boot_id
         await peer.restart()

@@ -1,4 +1,4 @@
-"""Generates the history of the simulated servers: leaders that Raft could have elected, and their logs.
+"""Makes up a valid Raft history, of leaders and their logs, for the simulated peers of the node under test.
 
 Each term has at most one leader, whose log only grows. A new leader has every committed entry, followed by any
 prefix of the uncommitted entries of an earlier log. The logs of different leaders therefore diverge.
@@ -21,18 +21,18 @@ OBSERVER: Final = "n9"
 """The id of a simulated learner that acknowledges everything at once, so that a leader sends its whole log."""
 KEYS: Final = ("a", "b", "text")
 STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
-"""The keys that generated batches write, in ascending order. They mean nothing to the node (REPLICA-6)."""
+"""The keys for random writes to the actors' storage, in order. They mean nothing to the node (REPLICA-6)."""
 
 
 def large_entries(term: int) -> Log:
-    """Return commands that make the state too large for a single snapshot chunk."""
+    """Return log entries of `term` that store so much data that a snapshot needs several chunks."""
     commands = ({"op": "put", "key": f"{number}", "value": bytes(400_000)} for number in range(3))
     return tuple(Entry(term, "command", pack(command)) for command in commands)
 
 
 @dataclass(slots=True)
 class LeaderTerm:
-    """The leader of one term, with its log and commit index, and its progress in replicating to the node."""
+    """One term's leader: its log, its commit index, and how much it has sent to the node under test."""
 
     term: int
     leader: str
@@ -46,7 +46,7 @@ class LeaderTerm:
 
 
 class ClusterHistory:
-    """The leaders of a trial so far, including the node under test, and their committed entries."""
+    """The leaders so far in one random test run, simulated or real, and the entries that they committed."""
 
     def __init__(self, plan: Plan, me: Server, observer: Server, first: Entry, *, has_store: bool) -> None:
         self.committed: Log = (first,)
@@ -118,7 +118,7 @@ class ClusterHistory:
         return Entry(term, "members", data)
 
     def operation(self, choices: Choices, *, is_unique: bool = False) -> dict[str, Any]:
-        """Return a random write to the built-in key-value store (`$kv`) that is valid in every state.
+        """Return a random write request for the node's built-in key-value store (`$kv`), which cannot fail.
 
         Most are increments and appends, which reveal a command that is applied twice. With `is_unique`, the
         request differs from all others, so that it can be recognized in the log.
@@ -132,9 +132,10 @@ class ClusterHistory:
         return {"op": op, "key": key} | ({} if op == "delete" else {"value": value})
 
     def batch(self, choices: Choices, leader_term: LeaderTerm) -> Batch:
-        """Return a random batch of writes to the replicated store, for a leader to append to its log.
+        """Return a random batch of writes to the actors' key-value storage, for a leader to append to its log.
 
-        Some batches are based on an outdated revision of the store, so applying them must have no effect.
+        Each batch names the batch that it follows. Some deliberately name an outdated one, so applying them
+        must have no effect.
         """
         end = len(leader_term.log) - choices.pick("outdated", 0, 0, 0, 0, 1, 3)
         previous = StateMachine(leader_term.log[: max(0, end)]).store.stamp
@@ -158,9 +159,10 @@ class ClusterHistory:
     def entry(
         self, choices: Choices, leader_term: LeaderTerm, peers: Sequence[Server], *, batches: float
     ) -> Entry:
-        """Return a random entry for a leader to append: a configuration, a `$kv` command or a store batch.
+        """Return a random entry for a leader to append to its log.
 
-        `batches` is the relative weight of store batches.
+        It is a membership change, a command for the built-in key-value store, or a batch of writes to the
+        actors' storage. `batches` is the weight of the last kind, against 1.5 and 3 for the other two.
         """
         kind = choices.weighted("entry", members=1.5, plain=3, batch=batches * self._has_store)
         if kind == "members":

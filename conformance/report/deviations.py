@@ -81,7 +81,7 @@ class Deviation:
 
 
 def harmless_checks(outcome: Outcome) -> dict[str, str]:
-    """Return those rules and invariants that a failed case broke without violating Raft, each with the reason.
+    """Return the requirements that a failed case broke, but that only Casty imposes and Raft does not.
 
     Returns:
         The reason why Raft allows the behavior, by rule id or invariant id.

@@ -1,4 +1,4 @@
-"""Estimates how much of a run is done, and how long the rest will take.
+"""Estimates how much of a run of the conformance suite is done, and how long the rest will take.
 
 Counting cases would mislead, because long cases run first and most others take about a second. Each case
 therefore has a typical duration, which is corrected by the speed of the cases that have finished.

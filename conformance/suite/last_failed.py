@@ -1,4 +1,4 @@
-"""Remembers which cases failed in an output directory, for `conformance run --last-failed`.
+"""Records the failed cases in a run's output directory, for `conformance run --last-failed`.
 
 `results.json` cannot serve this purpose. A run deletes it even if the node then does not start, and it omits
 the cases that an interrupted run did not reach.

@@ -1,9 +1,10 @@
-"""Detects a command that runs the node as another process, and says how to start the node directly.
+"""Detects a command that runs the node under test as a child process, and says how to start it directly.
 
 A *launcher*, such as `go run` or `npm start`, stays between the suite and the node. The suite would then trace
 and measure the launcher, and see the launcher's exit status, so it could fail a correct node or pass a faulty
-one. The process that the suite starts must therefore hold the listening socket of its READY line
-(spec/launch.md). Only that rule leads to a refusal. The names of programs merely select the advice.
+one. The process that the suite starts must therefore itself listen on the port that the node announces
+(spec/launch.md). A command is refused only for breaking that rule, never for the name of its program, which
+merely selects the advice.
 """
 
 from __future__ import annotations

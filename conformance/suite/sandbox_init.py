@@ -1,6 +1,7 @@
-"""The first process in a case's sandbox. Runs the case that stdin names, and prints its outcome as JSON.
+"""The main program inside the sandbox that isolates one conformance case.
 
-It exits at once if stdin is closed, so that it cannot outlive the suite.
+It reads the case's id and settings from stdin, runs the case, and prints its outcome as JSON. It exits at once
+if stdin is closed, so that it cannot outlive the suite.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Numbers the frames of a trace as wire-dump does.
+"""Numbers the network frames in a trace (the suite's recording of a case) as wire-dump does.
 
-The suite refers to a record by its index in the trace, which starts at 0 and also counts connections and marks.
-Reports show frame numbers instead, which start at 1 and count only frames. A reader can then find the same
-frame with `wire-dump wire.jsonl`.
+The suite refers to a record by its index in the trace, which starts at 0 and also counts events such as
+connections and kills. Reports show frame numbers instead, which start at 1 and count only frames. A reader can
+then find the same frame with `wire-dump wire.jsonl`.
 """
 
 from __future__ import annotations

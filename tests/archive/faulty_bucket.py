@@ -1,4 +1,4 @@
-"""A bucket in memory, for tests that inject failures or damage its objects."""
+"""An in-memory stand-in for an S3 bucket, for tests that inject failures or damage stored backups."""
 
 from __future__ import annotations
 

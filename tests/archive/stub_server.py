@@ -34,9 +34,10 @@ def use_endpoint(monkeypatch: pytest.MonkeyPatch, endpoint: str, credentials: di
 
 
 class StubServer(ThreadingHTTPServer):
-    """Stores objects in memory, and ignores `If-None-Match`, as some imitations of S3 do.
+    """A fake S3 server that stores objects in memory, and records each request.
 
-    It acknowledges multipart uploads and deletions without carrying them out.
+    Like some imitations of S3, it ignores conditional writes (`If-None-Match`). Its listings are always empty,
+    and it acknowledges multipart uploads and deletions without carrying them out.
     """
 
     def __init__(self) -> None:
@@ -91,7 +92,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextlib.contextmanager
 def stub_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[StubServer]:
-    """Run a stub server, and point the environment at it."""
+    """Run a fake S3 server during the block, and set the `AWS_*` environment variables to use it."""
     with StubServer() as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()

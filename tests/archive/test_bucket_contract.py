@@ -1,4 +1,4 @@
-"""The behavior that every `Bucket` (an archive's storage backend) must have, tested on a directory.
+"""Tests that every storage backend for backups (`Bucket`) must pass, run here on a local directory.
 
 `tests/archive/s3` runs the same tests against an S3 server.
 """

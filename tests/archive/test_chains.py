@@ -1,4 +1,4 @@
-"""The file formats of an archive, and the reading of damaged or hostile files."""
+"""Tests of the file formats in a backup archive, and of reading damaged or hostile files."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ ENCODED = bytes.fromhex("0000000000000003 01 00000000 0000000000000003 02 000000
 
 
 def framed(name: str, body: bytes, version: int = 1) -> bytes:
-    """Return the archive file `name` with this body: a header and the body, compressed with gzip.
+    """Return the bytes of the archive file `name`: a header and `body`, compressed with gzip.
 
-    This follows the manual's description of start markers and log segments, and uses no code under test.
+    This follows the manual's description of the format, and uses no code under test.
     """
     return gzip.compress(b"castyarc" + version.to_bytes(4) + hashlib.sha256(name.encode()).digest() + body)
 

@@ -1,4 +1,4 @@
-"""After the cluster's clock has jumped ahead, `casty restore --until TIME` gives the right state or refuses."""
+"""Tests that `casty restore --until TIME` is exact or refuses after a node's clock has jumped ahead."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def notes_in(bucket: FaultyBucket, target: Target) -> bytes:
 async def test_times_are_refused_until_the_real_clock_has_caught_up(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-128] After a clock jump, a restore refuses times at which the cluster's time was ahead.
+    """[ACTOR-128] After a clock jump, a restore refuses the period in which timestamps ran ahead of real time.
 
     Times before the jump can be restored, and so can times after the real clock has caught up. The restores run
     late enough that no timestamp in the archive is still in the future.
@@ -70,9 +70,10 @@ async def test_times_are_refused_until_the_real_clock_has_caught_up(
 def test_change_that_is_dated_in_the_future_reveals_an_unrecorded_jump(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-128] A restore refuses a time just before a change that is dated in the future.
+    """[ACTOR-128] `casty restore --until TIME` refuses if the first change after TIME is dated in the future.
 
-    The error suggests `--until-index`. Earlier times and the end of the archive can still be restored.
+    The clock must have jumped, so the error suggests `--until-index`. Earlier times and the end of the archive
+    can still be restored.
     """
     history = History(tmp_path / "archive")
     for time in (1000, 2000, 3_600_000):

@@ -1,4 +1,4 @@
-"""The archiver's decisions: which archived history to continue, and when to take a new backup.
+"""Tests of how a leader decides which archived log to append to, and when to take a new full backup.
 
 A *chain* is one backup and the log after it. A *verdict* says whether a chain matches the leader's own log.
 """
@@ -36,7 +36,7 @@ def commands(*values: bytes) -> list[Entry]:
 def test_chain_is_the_same_only_if_its_end_is_committed_and_equal(
     commit: Index, ours: list[Entry], expected: Verdict
 ) -> None:
-    """[ACTOR-126] An archived log matches the leader's only if its last entries are committed and equal there.
+    """[ACTOR-126] An archived log matches the leader's only if the leader has committed the same last entries.
 
     If the leader no longer has all of those entries, the result is UNKNOWN.
     """
@@ -72,10 +72,10 @@ def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
 def test_leader_never_guesses_between_lineages(
     verdicts: dict[str, Verdict], previous: str | None, expected: str | None
 ) -> None:
-    """[ACTOR-126] The leader continues a branch (lineage) of the archive only if the choice is clear.
+    """[ACTOR-126] If an archive holds diverged histories (lineages), the leader never guesses which is its own.
 
-    Among several, it prefers the one that matches its log, and then the one that it used before, unless that is
-    known to differ. Otherwise it chooses none.
+    It prefers the one that matches its log, and then the one that it used before, unless that is known to
+    differ. Otherwise it continues none of them.
     """
     by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
     stored = {0: frozenset(History("ab", lineage) for lineage in verdicts)}
@@ -98,9 +98,10 @@ def test_leader_never_guesses_between_lineages(
 def test_when_a_new_chain_begins(
     log_bytes: int, backup_bytes: int, newest_time: int, now: int, expected: bool
 ) -> None:
-    """[ACTOR-124] A new backup is due after a day with writes, or once a large log has outgrown its backup.
+    """[ACTOR-124] A new full backup is due daily if there were writes, or once the archived log is too large.
 
-    It is also due if the archive holds a newer backup than the one whose log the leader is extending.
+    The log is too large if it exceeds both a minimum size and the backup that it follows. A backup is also due
+    if the archive holds a newer one than that.
     """
     current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
     assert decisions.needs_new_chain(current, newest_time, now, is_daily=log_bytes > 0) is expected

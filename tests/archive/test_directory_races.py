@@ -1,4 +1,4 @@
-"""An archive directory stays safe to use while an attacker replaces its files between two system calls."""
+"""Tests that a backup directory is safe to use while an attacker swaps its files between two system calls."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ OPERATIONS: dict[str, Callable[[Folder], object]] = {
 
 
 class Attacker:
-    """Replaces an entry of the archive with a link or a pipe, just before a chosen system call."""
+    """Replaces `path` with a symbolic link to `target`, or with a named pipe if `target` is None.
+
+    It strikes once, after letting `calls_before` intercepted system calls through.
+    """
 
     def __init__(self, path: Path, target: Path | None, calls_before: int) -> None:
         self.has_struck = False

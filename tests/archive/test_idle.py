@@ -1,6 +1,7 @@
-"""Archiving in an application that only renews leases, and the erasures and checks that go on meanwhile.
+"""Tests of continuous backup in a cluster that is idle, or whose only writes are lease renewals.
 
-A *chain* is one backup and the log after it. An *erasure* removes deleted data from the members' disks.
+They also cover two background tasks: erasing deleted data from the members' disks, and checking that the
+current backup and the log after it (a *chain*) can still be restored.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ __all__ = ["bucket"]
 
 
 async def hold_lease(cluster: Cluster, duration: float = 10.0) -> None:
-    """Make the leader's application hold a lease for as long as it runs."""
+    """Start a background task on the leader that acquires a lease and keeps renewing it."""
 
     async def hold(system: casty.DistributedActorSystem) -> None:
         async with system.lease("printer", duration=duration):
@@ -85,7 +86,8 @@ async def test_renewals_are_deferred_but_never_omitted(
 ) -> None:
     """[ACTOR-124] Lease renewals alone cause no upload at first, but they all reach the archive later.
 
-    They are uploaded with the next write, shutdown or erasure, or once many have accumulated.
+    They are uploaded with the next other write, at shutdown, before deleted data is erased from the disk, or
+    once many have accumulated.
     """
     if trigger == "many entries":
         monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 20)
@@ -121,9 +123,9 @@ async def test_renewals_are_deferred_but_never_omitted(
 async def test_renewals_make_no_daily_chain_due(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] A cluster that only renews leases takes no daily backup, even after a change of leader.
+    """[ACTOR-124] Lease renewals alone cause no daily backup, even after a change of leader.
 
-    The next real write causes one. The test shortens a day to 20 seconds.
+    Acquiring the lease causes one, and so does the next ordinary write. The test shortens a day to 20 seconds.
     """
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
     monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 3)

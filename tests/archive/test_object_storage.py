@@ -1,4 +1,7 @@
-"""How the object storage backend handles bad URLs and failing servers. `tests/archive/s3` uses a real one."""
+"""Tests of how the backend for S3 and other object stores handles bad URLs, bad settings and server errors.
+
+They use a fake server. `tests/archive/s3` uses a real one.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +153,7 @@ def test_request_to_a_silent_server_times_out(server: StubServer, monkeypatch: p
 
 @pytest.mark.parametrize("failing", ["partNumber=1&", "partNumber=2&", "POST /backups/shop/a/b?uploadId"])
 def test_failed_upload_is_aborted(server: StubServer, failing: str) -> None:
-    """The upload is aborted whether its first part, its last part or its completion fails."""
+    """A multipart upload is aborted on the server if its first part, its last part or its completion fails."""
     server.intercept = lambda request: (403, b"") if failing in request else None
     with pytest.raises(PermissionError):
         open_bucket(URL).upload("a/b", [bytes(object_storage.TRANSFER_BYTES), b"rest"])
@@ -185,9 +188,9 @@ def test_upload_reads_only_a_bounded_distance_ahead_of_the_server(server: StubSe
 async def test_node_archives_nothing_in_a_server_that_ignores_conditional_writes(
     server: StubServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """If the server ignores conditional writes, the node logs that and uploads nothing but its test objects.
+    """A node backs up nothing to an S3 server that ignores conditional writes, and logs why.
 
-    Two writers could overwrite each other's files there.
+    Two writers could overwrite each other's files there. The node uploads only the probes that detect this.
     """
     async with casty.embedded(tmp_path, lambda system: None, archive=URL), asyncio.timeout(30):
         while "conditional writes" not in caplog.text:

@@ -1,7 +1,7 @@
-"""Which cluster may write to an archive.
+"""Tests that only the cluster which owns a backup archive may write to it.
 
-The tests cover `--take-over`, copied data directories, two clusters that write at once, and the forked
-histories that Casty 0.5 left in archives.
+They cover changing the owner with `--take-over`, copied data directories, two clusters that write at once, and
+the diverged histories that Casty 0.5 left in archives.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ def take_over(bucket: Bucket, owner: OwnerId) -> None:
 
 
 def follow_advice(bucket: Bucket, error: str | None) -> None:
-    """Run the `--take-over` that an error message recommends, after checking that the message warns first."""
+    """Make the owner that an error's `--take-over` command names the owner of the archive.
+
+    Assert that the error warns against doing so by mistake before it gives the command.
+    """
     assert error is not None
     warning, _, owner = error.partition(" --take-over ")
     assert "do not take the archive over" in warning
@@ -61,14 +64,17 @@ def follow_advice(bucket: Bucket, error: str | None) -> None:
 
 
 def add_foreign_segment(bucket: Bucket, chain: Chain) -> None:
-    """Append a log segment to an archived backup's log, as a clone of its cluster would."""
+    """Append one entry to the archived log of `chain`, as a running copy of the same cluster would."""
     base = chains.read_start_marker(bucket, chain.name).last
     last = base + sum(map(len, chains.read_log(bucket, chain.name, base)))
     chains.write_segment(bucket, chain.name, last + 1, [Entry(Term(1), EntryKind.COMMAND, b"a clone's")])
 
 
 def add_foreign_chain(bucket: FaultyBucket, time: int, cluster: str, lineage: str = chains.MAIN) -> Chain:
-    """Store and return a dummy chain (an archived backup) that cannot be compared with any node's log."""
+    """Store an empty backup that appears to come from another writer, and return the `Chain` that names it.
+
+    It records no log entries, so no leader can tell whether it matches its own log.
+    """
     chain = chains.new_chain(time, cluster, lineage, 0)
     chains.write_start_marker(bucket, chain.name, chains.StartMarker(Index(2), Index(1), 0, bytes(32)))
     bucket.objects[f"{chain.name}/{chains.BACKUP}"] = b""
@@ -130,9 +136,10 @@ async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timel
 async def test_divergence_stops_the_leader_until_a_take_over(
     cluster: Cluster, bucket: FaultyBucket, evidence: str
 ) -> None:
-    """[ACTOR-126] A leader that finds another writer's data stops archiving until `--take-over` is run.
+    """[ACTOR-126] A leader that finds a clone's data in its archive stops archiving until `--take-over`.
 
-    It records the conflict in the bucket, even if the first attempts fail and its log is compacted meanwhile.
+    It records this conflict in the bucket, even if the first attempts fail and its log is compacted meanwhile.
+    A restart does not make it resume.
     """
 
     def refuse_marks(operation: str, name: str) -> None:
@@ -206,9 +213,10 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
 async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
-    """[ACTOR-126] If the archive's history is already forked, a leader that meets foreign data forks again.
+    """[ACTOR-126] In an archive that already has diverged histories, another writer does not stop the leader.
 
-    It records no conflict and keeps archiving, as Casty 0.5 did, so that an upgrade never stops archiving.
+    The leader begins one more history and records no conflict, as Casty 0.5 did, so that an upgrade never stops
+    archiving.
     """
     system = await cluster.start(1, setup_notes, archive=URL)
     await asyncio.sleep(2)
@@ -264,7 +272,10 @@ async def test_copy_of_a_directory_writes_only_after_a_take_over(
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_take_over_by_cluster_id_allows_inode_numbers_to_change(tmp_path: Path) -> None:
-    """[ACTOR-126] After a take-over by cluster id alone, copies of the data directory may archive."""
+    """[ACTOR-126] If `--take-over` names only a cluster and no data directory, copies of it may archive too.
+
+    The test runs a node on three successive copies of the directory, whose files have new inode numbers.
+    """
     archive = tmp_path / "archive"
     archive.mkdir()
     bucket = Folder(archive)
@@ -307,7 +318,10 @@ def test_only_one_of_two_racing_take_overs_succeeds(is_simultaneous: bool) -> No
     ids=["empty", "not text", "nested", "large", "bad id"],
 )
 def test_malformed_record_makes_its_timeline_ambiguous(record: bytes) -> None:
-    """[ACTOR-126] An archive with a malformed ownership record has an unclear owner, and is not empty."""
+    """[ACTOR-126] If the file that names an archive's owner is malformed, the owner counts as unclear.
+
+    The archive does not count as empty, even without any backup.
+    """
     bucket = FaultyBucket()
     chains.write_object(bucket, "owner-0000000001/record", [record])
     listing = listing_of(bucket)

@@ -1,4 +1,4 @@
-"""A restore downloads several parts of an archive concurrently, but keeps only a bounded number in memory."""
+"""Tests that a restore downloads several archive files at once, but holds only a few chunks in memory."""
 
 from __future__ import annotations
 

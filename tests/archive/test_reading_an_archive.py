@@ -1,4 +1,7 @@
-"""Restore, export and `check_backup` read an archive in little memory, and refuse damaged or forged data."""
+"""Tests of the tools that read a backup archive: `casty restore`, `casty export` and `check_backup`.
+
+They must see the right state, use little memory, and refuse damaged or forged data.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Accident:
 
 
 def test_a_node_starts_from_the_state_before_the_accident(accident: Accident, tmp_path: Path) -> None:
-    """[ACTOR-128] After `casty restore --until`, a node has the orders that were deleted after that time."""
+    """[ACTOR-128] `casty restore --until TIME` brings back the actors that were deleted after TIME."""
     options = ["--node-id", "n1", "--until", accident.before.isoformat()]
     assert main(["restore", str(accident.archive), str(tmp_path), *options]) == 0
 
@@ -199,9 +202,10 @@ def test_forged_store_is_refused_in_little_memory(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """[REPLICA-5] Every reader of an archive refuses a backup with a malformed store, in little memory.
+    """[REPLICA-5] Verify, export, restore and `check_backup` refuse a backup with malformed keys or values.
 
-    The backup's checksums are valid, and the damage is too far into the file for a listing to find it.
+    They use little memory to do so. The backup's checksums are valid, and the damage is too far into the file
+    for `casty backup --list` to find it.
     """
     monkeypatch.setattr(
         Store, "snapshot", lambda store: iter([store.head(), pack(b"~"), pack(bytes(999)), tail])
@@ -241,7 +245,7 @@ def test_large_compressible_item_is_verified_and_restored_in_little_memory(large
 def test_forged_batch_is_refused_or_skipped_in_little_memory(
     before: bytes, after: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[REPLICA-2] Every reader of an archive refuses a log entry that would need 130 MB to decode.
+    """[REPLICA-2] Verify, export, restore and `check_backup` refuse a log entry that needs 130 MB to decode.
 
     A restore with `--skip-entries` gets past it. Neither uses much memory.
     """

@@ -1,4 +1,4 @@
-"""A restore from an archive is exact, or refuses and leaves nothing behind."""
+"""Tests that `casty restore` from a backup archive is exact, or else refuses and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -75,7 +75,10 @@ class History:
         self.entries.append(Entry(self._term, EntryKind.COMMAND, data))
 
     def change(self, time: int, writes: Writes | None = None) -> None:
-        """Append an entry with `writes`, dated `time`. By default, it adds a key named after its index."""
+        """Append a log entry that makes `writes`, dated `time` milliseconds after `START`.
+
+        By default, the entry adds one key, which is named after the entry's index.
+        """
         if writes is None:
             writes = Writes()
             writes.keys[b"~%d" % (len(self.entries) + 1)] = b"value"
@@ -93,7 +96,11 @@ class History:
         return dict(self.store_at(index).data.with_prefix(b"~"))
 
     def write_chain(self, time: int, base: int, ends: Sequence[int], callback: bytes | None = None) -> Path:
-        """Write a backup of the entries up to `base`, and a segment up to each of `ends`. Return the folder."""
+        """Archive a backup of the entries up to index `base`, dated `time`, and return its folder.
+
+        The log after it is written as one file (segment) for each index in `ends`, which ends at that index.
+        `callback` is the backup's state for an application that uses `set_apply_callback`.
+        """
         bucket = Folder(self.archive)
         name = chains.new_chain(START + time, self._cluster.hex(), self._lineage, base).name
         data = SnapshotData(self.store_at(base).snapshot(), callback).whole()
@@ -135,7 +142,11 @@ def restore_command(history: History, *options: str) -> int:
 
 
 def restored(history: History, *options: str) -> tuple[Items, list[tuple[Index, bytes]]]:
-    """Restore an archive. Return the new store's items, and the commands for its apply callback."""
+    """Run `casty restore` with `options` on the archive of `history`, and assert that it succeeds.
+
+    Return the restored keys and values, and the (index, data) of each logged command for the application's
+    apply callback. The restored directory is deleted again.
+    """
     assert restore_command(history, *options) == 0
     store = Store()
     with closing(FileStorage.open(history.archive.parent / "new" / "n1", None)) as storage:
@@ -195,7 +206,10 @@ def random_writes(random: Random) -> Writes:
 def test_any_time_gives_exactly_its_state_or_a_refusal(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-128] No lost or damaged file leads to a wrong state, and an intact archive refuses no time."""
+    """[ACTOR-128] A restore to any time gives exactly the state at that time, or refuses.
+
+    It may refuse only if the test has deleted or damaged a file of the random archive.
+    """
     monkeypatch.setattr(backup_file, "CHANGES_BYTES_MAX", 20_000)
     random = Random(seed)
     history = History(tmp_path / "archive")
@@ -278,8 +292,7 @@ def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
 def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
     """A time between the end of one backup's log and the next backup can be restored if nothing changed then.
 
-    Here the second backup was taken much later, after an election, but its last change is that of the first
-    log.
+    Here the only log entry in that gap is a new leader's no-op.
     """
     history = History(tmp_path / "archive")
     history.change(1000)
@@ -438,7 +451,7 @@ def test_backup_of_another_chain_is_refused(
     ],
 )
 def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: History) -> None:
-    """[ACTOR-129] A restore succeeds even if the start marker, which describes a backup, is unreadable."""
+    """[ACTOR-129] A restore succeeds even if the file that describes the backup is missing or unreadable."""
     marker = history.write_chain(10_500, 10, [20]) / chains.START_MARKER
     (flip_a_bit if harm == "damaged" else Path.unlink)(marker)
     if harm == "pipe":
@@ -447,9 +460,10 @@ def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: Histor
 
 
 def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -> None:
-    """[ACTOR-129] A restore fails if the chain's backup is swapped for another valid one between its two reads.
+    """[ACTOR-129] A restore fails if the backup file is swapped for another valid one after it was selected.
 
-    The test deletes the start marker, which would otherwise reveal that the second backup is the wrong one.
+    The test deletes the small file that describes the backup (its start marker), which would otherwise reveal
+    the swap.
     """
     older = history.write_chain(2500, 2, [])
     chain = history.write_chain(10_500, 10, [])
@@ -508,9 +522,10 @@ def test_the_operator_chooses_between_histories(
 
 
 def test_commands_without_a_time_need_an_index(history: History, capsys: pytest.CaptureFixture[str]) -> None:
-    """[RESTORE-2] A restore refuses a time among commands for the apply callback, which have no timestamp.
+    """[RESTORE-2] `--until` is refused if commands for the apply callback were logged around that time.
 
-    The error gives the range of `--until-index` values to choose from.
+    Unlike actors' writes, those commands have no timestamp. The error gives the range of `--until-index` values
+    to choose from.
     """
     history.command(b"\x01")
     history.command(b"\x02")
@@ -538,9 +553,9 @@ def test_a_later_backup_may_hold_later_commands(history: History, capsys: pytest
 def test_a_batch_that_the_cluster_skipped_must_be_skipped_again(
     is_readable: bool, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[COMMIT-5] A restore refuses an entry that the cluster skipped, unless `--skip-entries` names it.
+    """[COMMIT-5] If the cluster skipped a log entry, a restore fails unless `--skip-entries` names it too.
 
-    This holds even if the entry is readable, because applying it would invalidate every later batch of writes.
+    This holds even if the entry is readable, because the later writes were made to a state without it.
     """
     before = history.revision
     if is_readable:
@@ -558,9 +573,9 @@ def test_a_batch_that_the_cluster_skipped_must_be_skipped_again(
 
 
 def test_a_batch_without_effect_does_not_end_the_restore(history: History) -> None:
-    """[REPLICA-3] A restore to a time continues past a rejected batch of writes that has a later timestamp.
+    """[REPLICA-3] `casty restore --until` does not stop at a later-dated log entry that never took effect.
 
-    That batch never took effect, so its timestamp says nothing about the batches after it.
+    The cluster rejected that entry's writes, so its timestamp says nothing about the entries after it.
     """
     history.command(Batch(b"\1" * 16, b"\2" * 16, Millis(START + 99_000), Writes()).encode())
     history.change(22_000)
@@ -574,9 +589,9 @@ def test_a_batch_without_effect_does_not_end_the_restore(history: History) -> No
 def test_the_store_format_is_kept_or_refused(
     base: int, number: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[FORMAT-3] A restore keeps the data's store format, and refuses an unsupported one.
+    """[FORMAT-3] A restore keeps the version of the stored data's format, and refuses an unsupported version.
 
-    The format may have been activated in the backup or in the log that follows it.
+    The switch to that version may be in the backup or in the log that follows it.
     """
     history = History(tmp_path / "archive")
     writes = Writes()
@@ -624,7 +639,8 @@ def test_an_interrupted_restore_leaves_nothing(
 def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:
     """Restored files get the owner of the destination directory, so root can restore for another user.
 
-    When the test does not run as root, that owner is the current user.
+    The files that `--take-over` adds to the archive do not stay with root either. When the test does not run as
+    root, the expected owner is the current user.
     """
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
     chain = history.write_chain(2500, 2, [20])

@@ -1,4 +1,4 @@
-"""What a restore does with the files that it finds in its destination, including those of a killed restore."""
+"""Tests of how `casty restore` treats files already in its destination, such as those of a killed restore."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ def log_in(directory: Path) -> tuple[Entry, ...]:
 
 
 def start_node(directory: Path, hard_state: HardState | None = None) -> None:
-    """Leave the files of a node that has started, but has received no log."""
+    """Create the files that a node leaves in `directory` if it starts but never receives a log entry.
+
+    With `hard_state`, the node has also stored that term and vote.
+    """
     with closing(FileStorage.open(directory, NodeId("n2"))) as storage:
         storage.load()
         if hard_state is not None:
@@ -188,7 +191,7 @@ def test_if_missing_refuses_a_cluster_with_several_members(
 def test_if_missing_refuses_a_cluster_that_has_grown_since_its_last_write(
     archive: Path, tmp_path: Path
 ) -> None:
-    """[ACTOR-131] `casty restore --if-missing` refuses once a second member has registered with the archive.
+    """[ACTOR-131] `casty restore --if-missing` refuses an archive that lists two members' data directories.
 
     It does so although the archived log still shows only one member.
     """

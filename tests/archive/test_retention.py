@@ -1,4 +1,4 @@
-"""Which old chains and ownership records are deleted from an archive, also after a change of owner.
+"""Tests of which old backups are deleted from an archive, also after another cluster has taken it over.
 
 A *chain* is one full backup and the log after it. A *timeline* is the period in which one cluster owns the
 archive.
@@ -29,9 +29,10 @@ __all__ = ["bucket"]
 
 
 def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:
-    """[ACTOR-127] A backup expires only if no time in the retention period needs it, and the newest never do.
+    """[ACTOR-127] A backup is deleted only if no restore to a time in the retention period needs it.
 
-    Unfinished backups expire after a day. The archives are random, and the clock may be far ahead.
+    With a retention of N days, the newest N backups stay even if the clock is far ahead. Unfinished backups are
+    deleted after a day.
     """
     random = Random(0)
     for _ in range(300):
@@ -51,9 +52,9 @@ def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:
 
 
 class Owners:
-    """A builder for an archive that several clusters have owned in turn.
+    """A builder for a backup archive that changes owners through `--take-over`.
 
-    Every chain reuses the same real backup, and is dated one day after the previous chain.
+    Every backup that it adds is a copy of the one in `real`, dated one day after the previous backup.
     """
 
     def __init__(self, real: FaultyBucket) -> None:
@@ -89,9 +90,10 @@ async def owners(cluster: Cluster, bucket: FaultyBucket) -> Owners:
 
 
 async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain]:
-    """Delete the expired chains with a retention of two days, long after the last chain was written.
+    """Delete the expired backups of `owners`, on day 100 and with a retention of two days.
 
-    Return the chains of earlier owners that are reported as kept beyond the retention period.
+    `current` is the backup whose log the leader is extending. Return the earlier owners' backups that are
+    reported as kept beyond the retention period.
     """
 
     async def run(system: object) -> list[Chain]:
@@ -119,9 +121,10 @@ async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain
 async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
     cluster: Cluster, owners: Owners, case: str, kept_count: int
 ) -> None:
-    """[ACTOR-127] An earlier owner's last backup expires only if the next was restored from its log's end.
+    """[ACTOR-127] The last backup of an archive's earlier owner is kept unless the next owner has all its data.
 
-    An owner's records stay in the archive for as long as one of its backups does.
+    That requires a restore from the very end of its log. The files that describe an owner stay in the archive
+    for as long as one of its backups does.
     """
     owners.take_over(None)
     timeline = owners.records.list_archive().current
@@ -151,7 +154,10 @@ async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
 async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
     cluster: Cluster, owners: Owners, case: str
 ) -> None:
-    """[ACTOR-127] Nothing is deleted after a conflict or a take-over, or if a second cluster has data."""
+    """[ACTOR-127] A leader deletes no old backup unless its cluster is clearly the archive's only writer.
+
+    Here a clone has been reported, a second cluster has stored a backup, or the archive has been taken over.
+    """
     own = owners.add_chains(4)
     if case == "conflict":
         owners.records.mark_conflict(owners.records.list_archive().current, owners.owner)
@@ -165,9 +171,9 @@ async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
 
 
 async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Cluster, owners: Owners) -> None:
-    """[ACTOR-127] The first owner's last backup is kept even after all of the second owner's data has expired.
+    """[ACTOR-127] The last backup of an archive's first owner stays even after the second owner's has expired.
 
-    The third owner was restored from the second, but no owner was restored from the first.
+    The third cluster to own the archive was restored from the second, but none was restored from the first.
     """
     (first,) = owners.add_chains(1)
     owners.take_over(None)

@@ -77,13 +77,13 @@ def setup(system):
 
 
 def commands_under(heading: str) -> list[str]:
-    """Return the lines of the shell blocks in one section of the page."""
+    """Return the lines of the shell blocks under `heading` in `restore-runbooks.md`."""
     section = PAGE.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     return "".join(re.findall(r"(?s)```sh\n(.*?)```", section)).splitlines()
 
 
 def podman_container() -> files.Launch:
-    """Return the program and the variables of the page's `podman run` command."""
+    """Return the command and environment of the `podman run` container in `restore-runbooks.md`."""
     command = "\n".join(commands_under("Restore a container onto an empty disk"))
     words = shlex.split(command.replace("\\\n", ""))
     variables = dict(value.split("=", 1) for option, value in itertools.pairwise(words) if option == "--env")
@@ -98,7 +98,7 @@ def kubernetes_pod(number: int = 0) -> files.Launch:
 class Machine:
     """A stand-in for an operator's machine: a directory with the application, and a free loopback port.
 
-    It adapts the commands and containers of the runbooks page to these, and runs them.
+    It runs the commands of `restore-runbooks.md` there, and runs their containers as plain processes.
     """
 
     def __init__(self, folder: Path, url: str, variables: Mapping[str, str]) -> None:
@@ -118,7 +118,10 @@ class Machine:
         return files.Launch(["sh", "-c", f"exec {line}"], {})
 
     def container(self, launch: files.Launch) -> files.Launch:
-        """Adapt a container to this machine: its volume is `data`, and it listens on loopback without TLS."""
+        """Return a container's command and environment, adapted to run as a plain process on this machine.
+
+        The node stores its data in `self.data`, and listens on loopback without TLS.
+        """
         variables = {
             name: value
             for name, value in launch.environment.items()
@@ -169,7 +172,10 @@ class Machine:
 
     @contextlib.asynccontextmanager
     async def follow(self, heading: str) -> AsyncIterator[str]:
-        """Run a runbook's commands, which must all succeed, and yield their output while its node runs."""
+        """Run the commands under `heading` in `restore-runbooks.md`, and yield their output.
+
+        They must all succeed. Any node that they start keeps running until the end of the block.
+        """
         output = ""
         async with contextlib.AsyncExitStack() as nodes:
             for line in commands_under(heading):
@@ -186,7 +192,7 @@ class Machine:
             return await client.ref(f"invoice/{invoice}").ask(message, timeout=BOUND)
 
     async def wait_for_receipt(self, invoice: int, cluster: str = "casty") -> object:
-        """Wait until an invoice has no pending job, and return its outcome."""
+        """Wait until the payment job of an invoice actor is no longer pending, and return the job's result."""
         async with asyncio.timeout(BOUND):
             while (outcome := await self.ask(invoice, "outcome", cluster)) == "pending":
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -201,7 +207,7 @@ def url(tmp_path: Path) -> str:
 
 @pytest.fixture
 def read_only_credentials() -> dict[str, str]:
-    """Return the variables that give read-only access to the archive. A directory has none."""
+    """Return the environment variables for read-only access to the archive: none, as it is a directory here."""
     return {}
 
 

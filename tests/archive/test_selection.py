@@ -1,4 +1,4 @@
-"""Which cluster's data a restore reads from an archive that has changed owners, and when it must refuse."""
+"""Tests of which cluster's data a restore reads from an archive with several owners, and when it refuses."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ def test_restore_point_stands_in_until_the_new_owner_has_a_chain(
 ) -> None:
     """[ACTOR-128] A second restore stops where the first did, if the restored cluster has archived nothing.
 
-    Losing the disk again must not bring back the mistake that the first restore undid.
+    Losing the disk again must not bring back the mistake that the first restore undid. If that cluster has
+    archived a log but its backup is missing, the restore refuses and suggests the earlier point.
     """
     take_over_by_restore(first, 9)
     assert restored(first)[0] == first.items_at(9)
@@ -155,9 +156,10 @@ def test_mistyped_take_over_changes_nothing(first: History, capsys: pytest.Captu
 def test_list_names_the_chain_that_holds_what_the_new_owner_lacks(
     index: int, is_kept: bool, first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-127] `casty backup --list` names an earlier owner's backup that is kept until deleted by hand.
+    """[ACTOR-127] `casty backup --list` names a former owner's backup with data that the new owner lacks.
 
-    It does so only if the new owner was restored from before that log's end, and has a backup of its own.
+    Such a backup is kept until it is deleted by hand. It is named only if the new owner was restored from
+    before the end of its log, and has a backup of its own.
     """
     (chain,) = first.archive.iterdir()
     take_over_by_restore(first, index)

@@ -1,4 +1,4 @@
-"""A new or restored cluster refuses to start if its archive holds the backups of another cluster."""
+"""Tests that a new or restored cluster refuses to start if its archive holds another cluster's backups."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> FaultyBucket:
 
 
 async def add_note(directory: Path, archive: str | None = URL) -> int:
-    """Run an embedded node for one write, and return how many notes it then has."""
+    """Start an embedded node in `directory`, add one note to an actor, stop, and return the number of notes."""
     async with casty.embedded(directory, setup_notes, archive=archive) as system:
         count: int = await system.ref("notes/a", Notes).ask("a note")
         return count

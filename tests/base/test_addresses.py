@@ -1,4 +1,4 @@
-"""The fast path for validating the addresses of replicated actors."""
+"""Tests `is_plain_address`, the shortcut that skips full validation for addresses such as "cart/7"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The system calls in `casty.base.native` behave alike on Linux, macOS and Windows."""
+"""Tests that the file operations in `casty.base.native` behave alike on Linux, macOS and Windows."""
 
 from __future__ import annotations
 
@@ -92,8 +92,9 @@ def test_directory_can_be_created_in_a_parent_that_cannot_be_opened_for_writing(
 
 @pytest.mark.platforms("win32", reason="other systems use `dir_fd`; see tests/archive/test_directory_races.py")
 def test_open_archive_folder_cannot_be_replaced_or_left(tmp_path: Path) -> None:
-    """[ACTOR-129] While an archive folder is open, it cannot be renamed, and a path with `..` cannot escape
-    from it.
+    """[ACTOR-129] On Windows, an open archive folder cannot be renamed, and `..` cannot escape from it.
+
+    A regular file cannot be opened as a folder either.
     """
     (tmp_path / "chain").mkdir()
     (tmp_path / "file").touch()

@@ -1,4 +1,7 @@
-"""Quoting for the shells of Windows. `tests/monitoring/test_alerts.py` runs the POSIX quoting through Bash."""
+"""Tests of quoting command-line arguments for cmd.exe and PowerShell.
+
+`tests/monitoring/test_alerts.py` runs the POSIX quoting through Bash.
+"""
 
 from __future__ import annotations
 

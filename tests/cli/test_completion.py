@@ -1,4 +1,4 @@
-"""Shell completion, in a real bash."""
+"""Tests tab completion for the `casty` command, in a real bash."""
 
 from __future__ import annotations
 

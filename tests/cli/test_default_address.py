@@ -1,4 +1,4 @@
-"""The commands that try the address of `casty dev` when they are given none."""
+"""Tests when a `casty` command without an address tries the local `casty dev` cluster instead of failing."""
 
 from __future__ import annotations
 

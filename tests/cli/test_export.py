@@ -1,4 +1,4 @@
-"""`casty export` writes every actor and row of a backup to a new SQLite file, or leaves nothing behind."""
+"""Tests that `casty export` writes all actors of a backup to a new SQLite file, or leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ CODEC = ValueCodec(
 
 
 def write_backup(folder: Path, actors: Actors, other_items: Mapping[bytes, bytes] = {}) -> None:
-    """Write the file `backup` in `folder`, with a store that is laid out as spec REPLICA-6 says."""
+    """Write a backup file named `backup` in `folder`, which holds `actors` and the raw keys in `other_items`.
+
+    The keys are laid out as spec REPLICA-6 says.
+    """
     items = dict(other_items)
     for address, attributes in actors.items():
         record: dict[str, bytes | int] = {}
@@ -112,7 +115,7 @@ def during_export(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object])
 # ------------------------------------------------------------------------------------------------------ values
 
 type Case = tuple[Any, Any]
-"""A Python value, and its exact form inside JSON."""
+"""A Python value, and what the export should write for it inside a JSON column."""
 
 SPECIAL_CASES: list[Case] = [
     ((1 << 63) - 1, (1 << 63) - 1),
@@ -358,8 +361,8 @@ def test_the_command_names_each_column_that_is_inexact_or_mixed(
 ) -> None:
     """[ACTOR-123] `casty export` prints a notice for each column that has approximate values or mixed types.
 
-    The exact values go in an extra column, here `total_exact_2`, because an attribute is already named
-    `total_exact`.
+    A column of approximate values gets a second column with the exact ones. Here that is `total_exact_2`,
+    because an attribute already has the usual name, `total_exact`.
     """
     actors: Actors = {
         f"box/{number}": {"total": CODEC.encode(value), "total_exact": pack(1)}
@@ -444,7 +447,10 @@ def test_odd_names_lose_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Path) -> None:
-    """[ACTOR-123] Attributes beyond SQLite's column limit are exported to a second table, and none is lost."""
+    """[ACTOR-123] Attributes beyond SQLite's column limit are exported to a second table, and none is lost.
+
+    That also holds if each attribute needs a second column for its exact value.
+    """
     with closing(sqlite3.connect(":memory:")) as connection:
         columns_max = connection.getlimit(sqlite3.SQLITE_LIMIT_COLUMN)
     actors = {"wide/1": {f"a{number}": pack(number) for number in range(columns_max)}}
@@ -459,7 +465,10 @@ def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Pa
 
 
 def test_unknown_attributes_are_exported_and_internal_records_are_not(tmp_path: Path) -> None:
-    """[ACTOR-123] Attributes stored as `name?` are exported as `name`. Internal records are left out."""
+    """[ACTOR-123] An attribute whose stored name ends in `?` is exported without that suffix.
+
+    Casty's own records, such as leases, are left out.
+    """
     actors: Actors = {
         "cart/ann": {"count": pack(1)},
         "cart/bob": {"count?": pack(2), "lines?": [(pack("tea"), pack(3))]},

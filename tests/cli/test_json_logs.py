@@ -1,4 +1,4 @@
-"""`--log-format json`: every line of standard error is a JSON object."""
+"""Tests that with `--log-format json`, every line that `casty` writes to standard error is a JSON object."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def setup(system):
 
 
 def records_of(folder: Path, source: str, *arguments: str) -> tuple[int, list[dict[str, Any]]]:
-    """Run a `casty` command on the application `source`, and return its exit status and parsed JSON log."""
+    """Run a `casty` command on the application code `source`. Return its exit status and log records."""
     (folder / "shop.py").write_text(source)
     command = [sys.executable, "-m", "casty", *arguments, "shop:setup", "--log-format", "json"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60, check=False)

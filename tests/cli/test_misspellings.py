@@ -1,4 +1,4 @@
-"""Misspelled commands, options, configuration keys and environment variables."""
+"""Tests how `casty` reports misspelled commands, options, configuration keys and environment variables."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def typos(name: str) -> Iterator[str]:
 @pytest.mark.extended
 @pytest.mark.parametrize("setting", CRITICAL)
 def test_every_typo_of_a_critical_setting_is_recognized(setting: str) -> None:
-    """Every one-letter typo of a critical setting, such as `archive`, is recognized as meaning that setting.
+    """Every one-letter typo of a setting that protects data, such as `archive`, is traced to that setting.
 
     A typo of one TLS file setting may be attributed to another, because all three must be set together.
     """

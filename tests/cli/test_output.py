@@ -1,4 +1,4 @@
-"""The output of commands fits a terminal, stays complete in a pipe, and escapes what it quotes."""
+"""Tests that the output of `casty` fits a terminal, stays complete in a pipe, and escapes untrusted text."""
 
 from __future__ import annotations
 
@@ -138,7 +138,10 @@ def test_text_is_wrapped_only_on_a_terminal_and_only_between_words(encoding: str
 
 
 def report_with(address: str, index: int = 9) -> Report:
-    """Return a report in which n1 leads and n2 does not answer."""
+    """Return a `casty status` report in which n1 leads at `address`, and n2 does not answer.
+
+    `index` is the leader's commit index.
+    """
     leader = answer("n1", rows("n1", "n2", away="n2"), address=address, commit=index, applied=index)
     return Report({"n1": leader, "n2": None}, index)
 

@@ -1,4 +1,4 @@
-"""`casty dev --reload`, with real processes and real edits."""
+"""Tests `casty dev --reload`, mostly by editing an application's source while real nodes run it."""
 
 from __future__ import annotations
 

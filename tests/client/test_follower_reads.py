@@ -1,4 +1,4 @@
-"""A client with `reads="followers"` moves its queries and observers off the leader."""
+"""Tests that a client with `reads="followers"` has a follower serve its queries and `observe` calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAULTS = ["kill", "stop", "freeze", "applies nothing", "loses the leader", "lose
 
 
 class IncompatibleCounter(ReplicatedActor[Get]):
-    """A version of `Counter` that cannot read the stored state, so that its member stays unready."""
+    """A version of `Counter` that cannot read the stored state, so a node that runs it never becomes ready."""
 
     count: list[str]
 
@@ -62,7 +62,7 @@ async def inject(cluster: Cluster, fault: str, name: str) -> None:
 
 @contextlib.asynccontextmanager
 async def observing(client: Client) -> AsyncGenerator[list[int]]:
-    """Observe the counter in the background, and yield the list that collects its values."""
+    """Run `observe` on the counter actor during the block, and yield a list that collects each value seen."""
     seen: list[int] = []
 
     async def observe() -> None:
@@ -107,10 +107,9 @@ async def test_follower_answers_after_the_clients_earlier_sends(
 async def test_bad_follower_delays_one_query_briefly(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:
-    """[ACTOR-133], CLIENT-8: When its follower fails, a client switches to another after at most one slow
-    query.
+    """[ACTOR-133], CLIENT-8: If the follower that a client reads from fails, at most one query is slow.
 
-    No answer is stale, although another client wrote the value.
+    The client switches to another node. No answer is stale, although another client wrote the value.
     """
     client = await connect(cluster)
     writer = cluster.connect()
@@ -133,8 +132,9 @@ async def test_bad_follower_delays_one_query_briefly(
 async def test_observer_leaves_a_bad_follower(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:
-    """[ACTOR-133], CLIENT-8: An observer keeps receiving values after its follower fails, even if the client
-    sends no queries.
+    """[ACTOR-133], CLIENT-8: `observe` keeps yielding values after the follower that serves it fails.
+
+    That holds even if the client sends no queries that would reveal the failure.
     """
     client = await connect(cluster)
     async with observing(client) as seen:
@@ -147,9 +147,9 @@ async def test_observer_leaves_a_bad_follower(
 async def test_observer_does_not_go_back_when_it_moves_to_a_lagging_follower(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-133], CLIENT-8: An observer never sees an older value after it switches to a follower that lags.
+    """[ACTOR-133], CLIENT-8: `observe` never yields an older value after switching to a follower that lags.
 
-    The leader serves the observer until that follower has caught up.
+    The leader serves it until that follower has caught up.
     """
     client = await connect(cluster)
     first = str(client.follower_id)

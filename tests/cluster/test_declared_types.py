@@ -1,4 +1,4 @@
-"""A client can make a node construct only the classes that the application declared (spec CLIENT-7)."""
+"""Tests that a client can make a node construct only classes that the application declared (CLIENT-7)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ tenant: ContextVar[Any] = ContextVar("tenant")
 
 @dataclass(frozen=True)
 class Settings:
-    """An application class that no message type or registration mentions."""
+    """A class that the application never declares, so no client may send it. It records each instance."""
 
     def __post_init__(self) -> None:
         constructed.append(self)
@@ -55,7 +55,10 @@ class Settings:
 
 @dataclass(frozen=True)
 class Forged:
-    """A class that the tests send under the wire name of `Settings`, so that only a receiver constructs one."""
+    """A class that the tests send under the name of `Settings`, to make the receiver construct a `Settings`.
+
+    The sender never constructs one itself, so any instance shows that the receiver did.
+    """
 
 
 class Command(ABC):  # noqa: B024 (it only groups the messages)
@@ -110,7 +113,10 @@ type Message = Store | Start | Report | Command | str | Done[Any] | Failed[Any]
 
 
 class Shelf(ReplicatedActor[Message]):
-    """A replicated actor that records its messages, their context, and the outcome and progress of its jobs."""
+    """A replicated actor that stores the messages and job outcomes that it receives.
+
+    The query `Report` returns them, with its job's progress and the `tenant` context variable.
+    """
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -211,7 +217,10 @@ async def hide_in_an_optional_field(peers: Peers) -> None:
 
 
 async def hide_behind_an_unknown_class(peers: Peers) -> None:
-    """Send a query that hides an undeclared class behind an unknown one, and assert that it is refused."""
+    """Send a query in which an undeclared class follows one that does not exist, and assert that it is refused.
+
+    The receiver must not construct the undeclared class after skipping the nonexistent one.
+    """
     store = f"{__name__}:Store"
     unknown = pack("value?") + pack(record_of_packed("newer:Class", {}))
     replacement = pack("value?") + pack(pack(1))

@@ -1,4 +1,4 @@
-"""Values that are slow to decode are refused wherever a client can send one (spec CLIENT-6)."""
+"""Tests that values which are slow to decode are refused wherever a client can send one (CLIENT-6)."""
 
 from __future__ import annotations
 
@@ -100,7 +100,11 @@ async def test_values_that_are_slow_to_decode_are_refused(
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_slow_values_that_are_already_stored_stay_readable(cluster: Cluster) -> None:
-    """CLIENT-6: Slow values that an earlier release accepted still load from states and idempotency records."""
+    """CLIENT-6: A value that is slow to decode stays readable once stored, although no client may send it.
+
+    Here a member sends it. It is then read from the actor's state, and the message's idempotency key still
+    works.
+    """
     peers = await Peers.start(cluster)
     await cluster.run_on(
         "n1", lambda member: member.ref("shelf/1", Shelf).ask(Store(SLOW), idempotency_key="key")

@@ -1,6 +1,7 @@
-"""The actors that write and read the compatibility fixtures for the features added in 0.5, such as indexes.
+"""Actors that use the features added in 0.5, such as indexes, to test that old releases' data stays readable.
 
-The fixtures refer to this module, its classes, their fields and their indexes by name, so do not rename them.
+The saved data (the fixtures) refers to this module, its classes, their fields and their indexes by name, so do
+not rename them.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ VALUES: tuple[Any, ...] = (
 """Values of every type that an index can hold, in the order of the index."""
 
 LONG_KEY = "x" + "é" * 200
-"""A job key that is stored with a digest, and cut in the middle of a character."""
+"""A job key so long that it is stored as a digest and a prefix, which ends in the middle of a character."""
 
 
 @dataclass(frozen=True)
 class Describe:
-    """Replaces a product's state."""
+    """A message that replaces a product's name, barcode and values."""
 
     name: str
     barcode: int
@@ -45,7 +46,7 @@ class Describe:
 
 @dataclass(frozen=True)
 class Find(casty.Query[list[Any]]):
-    """Asks for the entries of an index that begin with the given values."""
+    """A query for up to 100 entries of the product index `index` that begin with the values in `prefix`."""
 
     index: str
     prefix: tuple[Any, ...] = ()
@@ -53,7 +54,7 @@ class Find(casty.Query[list[Any]]):
 
 @dataclass(frozen=True)
 class Publish(casty.Job[None]):
-    """A job that a product enqueues when it receives it as a message.
+    """A job that also serves as a message: a `Product` that receives it enqueues it.
 
     Only one job runs at a time for each `key`.
     """

@@ -1,4 +1,4 @@
-"""The archive of each release since 0.5 can still be listed, verified, exported and restored."""
+"""Tests that backup archives from each release since 0.5 can be listed, verified, exported and restored."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ from tests.compatibility.write_since_0_6 import OTHER_CLUSTER
 
 
 class State(NamedTuple):
-    """The data that a restore of one lineage (branch of the archive's history) should yield at a given time."""
+    """A point in a saved archive, and the data that a restore to that point should yield.
+
+    `lineage` names the branch of the archive's history: "main", or "fork" for a diverged copy.
+    """
 
     lineage: str
     second: int | None
@@ -45,12 +48,12 @@ class State(NamedTuple):
         return None if self.second is None else datetime.fromtimestamp(self.second, UTC)
 
     def history_in(self, archive: Path) -> str:
-        """Return the `--chain` value, `CLUSTER-LINEAGE`, that selects this state's branch of `archive`."""
+        """Return the value of `--chain` that selects the branch of `archive` in which this state lies."""
         _, cluster, lineage, _ = min(archive.glob(f"*-{self.lineage}*")).name.split("-")
         return f"{cluster}-{lineage}"
 
     def options(self, archive: Path) -> list[str]:
-        """Return the command-line options that select this state."""
+        """Return the `--chain` and `--until` options that select this state in `archive`."""
         options = ["--chain", self.history_in(archive)]
         if self.until is not None:
             options += ["--until", self.until.isoformat()]
@@ -206,6 +209,6 @@ def test_an_export_sees_the_data_of_the_last_owner(owners: Path, tmp_path: Path)
 
 @since_0_6
 def test_a_recorded_clock_jump_refuses_the_times_that_it_makes_ambiguous(owners: Path) -> None:
-    """[ACTOR-128] `check_backup` refuses a time at which a release's archive says the clock was ahead."""
+    """[ACTOR-128] `check_backup` refuses a time at which, by an old archive's records, the clock ran ahead."""
     with pytest.raises(UnusableStorageError, match="run ahead of the real ones"):
         check_backup(owners, shop.setup, until=datetime.fromtimestamp(520, UTC))

@@ -1,4 +1,4 @@
-"""Certificates issued by each release since 0.6 keep their access limits, and revoked ones stay revoked."""
+"""Tests that certificates from each release since 0.6 keep their access limits, and revocations hold."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.compatibility.releases import RELEASES, Release
 
 @pytest.fixture(params=[release for release in RELEASES if release >= Release(0, 6)], ids=str)
 def files(request: pytest.FixtureRequest) -> dict[str, bytes]:
-    """Return the contents of a release's PEM files, by name."""
+    """Return the saved certificates of one release, as the contents of each PEM file by file name."""
     with ZipFile(request.param.certificates) as archive:
         return {name: archive.read(name) for name in archive.namelist()}
 

@@ -1,4 +1,4 @@
-"""The steps of `write.py` for the kinds of data that Casty 0.5 introduced."""
+"""Functions with which `write.py` saves sample data for the features of 0.5, for later releases to read."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def setup_without_barcode_index(system: DistributedActorSystem) -> None:
 
 
 async def write_first_product(system: DistributedActorSystem) -> None:
-    """Store one product with values of every indexable type, for the fixture's snapshot."""
+    """Store one product with values of every indexable type. `write.py` calls this before taking a snapshot."""
     await system.ref("product/a").ask(Describe("apple", 1, VALUES))
 
 
 async def write_other_products(system: DistributedActorSystem) -> None:
-    """Store three more products, for the fixture's log.
+    """Store three more products. `write.py` calls this after its snapshot, so they are only in the log.
 
     One repeats a barcode, so the later build of the unique index `by_barcode` gets stuck there.
     """
@@ -45,7 +45,7 @@ async def write_other_products(system: DistributedActorSystem) -> None:
 
 
 async def write_long_job_key(system: DistributedActorSystem) -> None:
-    """Leave one job running under a long key, and another waiting for that key."""
+    """Enqueue two jobs with the same very long concurrency key. One runs forever, and the other waits."""
 
     async def publish(job: Publish, ctx: JobContext) -> None:
         await asyncio.Future[None]()
@@ -56,14 +56,14 @@ async def write_long_job_key(system: DistributedActorSystem) -> None:
 
 
 async def write_host(system: DistributedActorSystem) -> None:
-    """Make `system` host every shard of the distributed actor `till`, and store the fencing token it gets."""
+    """Run the distributed actor `till` on `system`, and save its fencing token in `cart/shard-token`."""
     system.distribute("till", Till, duration=30)
     token = await system.ref("till/1", Till).ask("token")
     await system.ref("cart/shard-token").ask(str(token))
 
 
 def read_mapped_files() -> dict[str, bytes]:
-    """Return the node's checkpoint and crash marker, which the simulated disk does not list."""
+    """Return the contents of the node's memory-mapped files, which the simulated disk does not list."""
     disk = platform.current().disk
     assert isinstance(disk, SimulatedDisk), "this function must run in virtual time"
     return {name: bytes(disk.mapped[name]) for name in MAPPED_FILES}

@@ -1,4 +1,4 @@
-"""The steps of `write.py` for the kinds of data that Casty 0.6 introduced."""
+"""Functions with which `write.py` saves sample data for the features of 0.6, for later releases to read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.compatibility import shop
 from tests.compatibility.releases import CURRENT, write_zip
 
 OTHER_CLUSTER = OwnerId("ab" * 16)
-"""The cluster that owns the archive between its two take-overs. It never writes a chain."""
+"""The cluster that owns the archive between its two take-overs. It never uploads a backup."""
 
 
 async def write_owners() -> None:
@@ -60,7 +60,7 @@ async def write_owners() -> None:
 
 
 def write_certificates() -> None:
-    """Write this release's certificate fixture: a limited certificate, a revoked one, and the CA file.
+    """Save sample certificates from this release: one with limited access, a revoked one, and the CA file.
 
     The private keys are left out.
     """

@@ -1,4 +1,4 @@
-"""A small Raft server behind the library profile's adapter protocol, for tests of the suite itself.
+"""A toy Raft library with an adapter, which the tests of `conformance run --profile library` run against.
 
 Each command-line argument enables a variation. Some are correct but unusual, some are bugs in the server, and
 some are mistakes in the adapter. The script imports nothing from the project, so that it starts quickly.
@@ -55,7 +55,7 @@ class Server:
             self.durable = len(self.log)
 
     def delay_sync(self) -> None:
-        """Reorder the current request's effects so that disk syncs come last."""
+        """Move the disk syncs to the end of the pending effects, so that messages are sent before them."""
         self.effects.sort(key=lambda effect: "sync" in effect)
 
     def send(self, to: int, kind: str, **fields: object) -> None:

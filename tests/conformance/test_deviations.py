@@ -57,7 +57,7 @@ def deviating_rules(outcome: Outcome) -> list[str]:
 
 
 def judge(script: Script, folder: Path) -> Outcome:
-    """Run a conformance case whose trace is `script`, assert that it fails, and return its outcome."""
+    """Run a conformance case that only replays the messages in `script`, and return its failed outcome."""
 
     async def run(env: CaseEnv) -> None:
         for record in script.records:
@@ -98,10 +98,10 @@ def test_all_reports_list_deviations(tmp_path: Path) -> None:
 
 
 def test_heartbeat_that_announces_a_lower_commit_index_is_a_deviation(tmp_path: Path) -> None:
-    """[COMMIT-10] A heartbeat that lowers the commit index is reported as a deviation, and not as unsafe.
+    """[COMMIT-10] A heartbeat that lowers the commit index breaks only Casty's stricter protocol, not Raft.
 
-    The heartbeats of etcd do so, as they announce no more than their receiver has acknowledged. Announcing the
-    commit of an entry that no majority has still fails state machine safety.
+    The heartbeats of etcd do so, as they announce no more than their receiver has acknowledged. In contrast,
+    announcing the commit of an entry that is not on a majority violates state machine safety.
     """
     script = formed()
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
@@ -177,9 +177,9 @@ def test_timeout_is_no_proof_of_unsafety(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.extended
 @pytest.mark.processes
 def test_voter_that_follows_figure_2_only_deviates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[VOTE-5] A follower that grants its first vote of a term although it knows the leader fails case E-36.
+    """[VOTE-5] A follower that votes in a term whose leader it already knows fails E-36, but is not unsafe.
 
-    That is reported as a deviation and breaks no safety property, because Figure 2 of the Raft paper allows it.
+    Figure 2 of the Raft paper allows such a vote, so the report lists it as a deviation from Casty's protocol.
     """
     ignore_lag(monkeypatch)
     node = shutil.copytree(ROOT / "conformance" / "minimal", tmp_path / "node")

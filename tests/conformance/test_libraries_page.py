@@ -12,7 +12,7 @@ PAGE = (ROOT / "conformance" / "LIBRARIES.md").read_text(encoding="utf-8")
 
 
 def test_suite_accepts_the_example_conversation() -> None:
-    """Every line of the example adapter is valid, and its writes are the records that the page lists."""
+    """The adapter's lines in the example of `LIBRARIES.md` are valid, and write the records listed there."""
     greeting, *replies = (line.encode() for line in re.findall(r"^< (.+)$", PAGE, re.MULTILINE))
     parse_greeting(greeting)
     effects = [effect for line in replies for effect in parse_reply(line, 3, {"c1"}).effects]

@@ -1,4 +1,7 @@
-"""The `library` profile passes correct libraries, finds bugs, and tells them from faults of the adapter."""
+"""Tests of `conformance run --profile library`, which checks a Raft library through an adapter program.
+
+It must pass correct libraries, find bugs, and tell them from mistakes in the adapter.
+"""
 
 from __future__ import annotations
 
@@ -88,8 +91,9 @@ def test_bug_is_reported_under_the_property_that_it_breaks(bug: str, broken: Pro
 
 @pytest.mark.extended
 def test_library_that_applies_one_entry_per_tick_is_not_stuck(tmp_path: Path) -> None:
-    """[LIBRARY-7] A library that applies only one entry per tick passes the progress check, even with a backlog
-    of 30.
+    """[LIBRARY-7] A library that applies only one entry per timeout is not reported as stuck.
+
+    That holds even with 30 entries waiting to be applied.
     """
     election = (Step(Action.TIMEOUT, 1), Step(Action.DELIVER, 2, 1), Step(Action.DELIVER, 1, 2))
     backlog = (Step(Action.PROPOSE, 1),) * 30
@@ -127,7 +131,7 @@ def test_adapter_gets_only_the_optional_requests_that_it_supports(
 ) -> None:
     """[LIBRARY-8] [LIBRARY-9] The suite sends reads and membership changes only if the adapter supports them.
 
-    The toy adapter exits on any request or field that it did not ask for.
+    The test's adapter exits on any request or field for a feature that it has not declared.
     """
     with closing(Search(toy(*options), tmp_path)) as correct:
         assert correct.run(leader_churn, 3, 20, Random(1)) is None
@@ -158,9 +162,9 @@ def test_bug_in_an_optional_operation_is_reported_under_its_rule(
 
 
 def test_read_must_see_what_a_leader_applied_or_a_read_saw_before_it_began() -> None:
-    """[LIBRARY-8] A read is a violation if it misses a command that another read saw before it began.
+    """[LIBRARY-8] A read must see every command that another read had returned before it began.
 
-    A concurrent read may miss it: a command that only a follower has applied is not yet visible to any client.
+    A concurrent read may miss the command if no leader has applied it yet.
     """
     ahead, behind = Node(1), Node(2)
     checker = Checker([ahead, behind])
@@ -230,8 +234,10 @@ def test_run_that_is_interrupted_while_shrinking_reports_the_failure(workers: st
 
 
 def test_removing_a_delivery_can_leave_the_other_deliveries_their_messages() -> None:
-    """When shrinking removes a delivery step from a plan, one candidate renumbers the later deliveries so that
-    each still delivers the same message as before.
+    """Removing a delivery from a list of steps gives two variants, one of which renumbers the later deliveries.
+
+    A delivery names its message by its position in the queue. After renumbering, each later step still delivers
+    the same message as before.
     """
     second, first, third = (Step(Action.DELIVER, 1, 2, position) for position in (1, 0, 0))
     plain, skipping = Plan(3, 0, (second, first, third)).without(0, 1)

@@ -1,4 +1,4 @@
-"""Archiving and restoring, end to end, against a real S3 server."""
+"""End-to-end tests of continuous backup and restore, against a real S3 server."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WRONG_KEY: Final = "wrong-key-that-no-log-may-show"
 
 @dataclass(frozen=True)
 class Deposit(casty.Request[tuple[int, float]]):
-    """Adds to the balance. The reply has the new balance and the cluster's time."""
+    """A request to add `amount` to the balance. The reply is the new balance and the transaction's time."""
 
     amount: int
 

@@ -1,4 +1,7 @@
-"""Runs the tests that every `Bucket` (an archive's storage backend) must pass against a real S3 server."""
+"""Tests the storage backend for backups (`Bucket`) against a real S3 server.
+
+Most of the tests come from `test_bucket_contract.py`, which runs them on a directory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`casty restore` and `casty backup --verify`, against a real S3 server."""
+"""Tests `casty restore` and `casty backup --verify` against a real S3 server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The restore runbooks, against a real S3 server that enforces read-only credentials."""
+"""Runs the manual's step-by-step restore procedures against a real S3 server, also with read-only access."""
 
 from __future__ import annotations
 
