@@ -12,7 +12,6 @@ from typing import Final
 
 import casty
 from bench.articles import (
-    ARTICLES,
     PAGE_SIZE,
     TRANSACTION_SIZE,
     USERS,
@@ -170,7 +169,8 @@ class CastyStore:
         self._site = system.ref("site", Site)
 
     async def publish(self, drafts: Sequence[Draft]) -> None:
-        await asyncio.gather(*map(self._publish, drafts))
+        listing = self._site.ask(AddToIndex([draft.number for draft in drafts]), timeout=TIMEOUT_SECONDS)
+        await asyncio.gather(*map(self._publish, drafts), listing)
 
     async def _publish(self, draft: Draft) -> None:
         await self._system.ref(f"article/{draft.number}", Article).ask(Publish(draft), timeout=TIMEOUT_SECONDS)
@@ -198,5 +198,4 @@ async def embedded(options: Options) -> AsyncIterator[Blog]:
         async with casty.embedded(f"{directory}/data", declare, transaction_timeout=10) as system:
             for user in range(USERS):
                 await system.ref(f"user/{user}", User).ask(Register(profile_of(user)), timeout=TIMEOUT_SECONDS)
-            await system.ref("site", Site).ask(AddToIndex(list(range(ARTICLES))), timeout=TIMEOUT_SECONDS)
             yield await Blog.filled(CastyStore(system))
