@@ -18,7 +18,7 @@ TEXT_CHARACTERS_MAX: Final = 2000
 
 
 class BuildState(StrEnum):
-    """How far an index is built, as an operator sees it."""
+    """Whether an index is complete, being built or blocked, in the words that an operator sees."""
 
     COMPLETE = "complete"
     BUILDING = "building"

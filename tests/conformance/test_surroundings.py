@@ -1,4 +1,4 @@
-"""Tests that the conformance suite works whatever the user's project files, paths and privileges are."""
+"""Tests that the conformance suite ignores the user's own project, and can trace nodes or says why not."""
 
 from __future__ import annotations
 

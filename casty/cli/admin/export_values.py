@@ -1,7 +1,7 @@
 """Converts stored values to SQLite values, without the application's classes. Does no I/O.
 
 A value has two forms. Its *query form* compares and sorts in SQL as the value does in Python, but may be
-rounded or lack a time zone. Its *exact form* loses nothing, but is text wherever SQLite has no matching type.
+rounded or lack a time zone. Its *exact form* loses nothing, and so writes numbers as text.
 The table in `casty/docs/operations/backup.md` describes the result for each type.
 """
 

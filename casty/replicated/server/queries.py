@@ -52,7 +52,7 @@ class QueryRunner:
             frame: The frame that contained the query, which identifies the caller.
             query: The query to run.
             on_outcome: Is called only if this method returns None. It receives an error, or the response of
-                another member to which the query was forwarded.
+                another member, which is asked if this version cannot decode the query or its data.
 
         Returns:
             The result. It is None if this application version cannot decode the query or its data, or if the

@@ -1,4 +1,4 @@
-"""Cases for live clusters with long logs and large requests."""
+"""Conformance cases in which a live cluster replicates a long log or large entries to a follower."""
 
 from __future__ import annotations
 

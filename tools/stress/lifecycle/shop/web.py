@@ -37,7 +37,7 @@ BASKET_ERRORS: Final = (
     casty.NodeUnreachableError,
     actors.FencedError,
 )
-"""The further errors of a basket that loses its host, its lease or its connection to the leader."""
+"""The errors of a call to a shopping basket, a distributed actor, whose node stops or loses its lease."""
 
 
 async def place_order(cluster: ClusterHandle, name: str, number: int, cents: int, request_id: str) -> object:
