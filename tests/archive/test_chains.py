@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import gzip
 import hashlib
 import tracemalloc
@@ -158,3 +159,49 @@ def test_segments_must_follow_each_other(bucket: FaultyBucket, after: int, probl
     """[ACTOR-128] Reading an archived log fails if a segment leaves a gap or overlaps the entries before it."""
     with pytest.raises(UnusableStorageError, match=problem):
         list(chains.read_log(bucket, CHAIN, after))
+
+
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        (bytes(55), "it has 55 bytes; expected 56"),
+        (bytes(56), "from 0 to 0"),
+        ((9).to_bytes(8) + (7).to_bytes(8) + bytes(40), "from 9 to 7"),
+        ((1).to_bytes(8) + (1 << 40).to_bytes(8) + bytes(40), "from 1 to 1099511627776"),
+    ],
+    ids=["short", "entry 0", "backwards", "huge range"],
+)
+def test_malformed_start_marker_is_refused_but_its_backup_is_readable(
+    bucket: FaultyBucket, body: bytes, problem: str
+) -> None:
+    """[ACTOR-128] A start marker that is valid gzip is still validated, and its damage costs no data."""
+    expected = read_backup(bucket)
+    bucket.objects[START_MARKER] = framed(START_MARKER, body)
+    with pytest.raises(UnusableStorageError, match=problem):
+        read_start_marker(bucket)
+    assert read_backup(bucket) == expected
+
+
+def test_backup_is_read_without_its_start_marker_after_a_bad_sector_but_not_in_an_outage(
+    bucket: FaultyBucket,
+) -> None:
+    """[ACTOR-129] A passing outage must not skip the check that a backup belongs to its chain."""
+    expected = read_backup(bucket)
+    error = OSError(errno.EIO, "Input/output error")
+
+    def fail_for_start_marker(operation: str, name: str) -> None:
+        if name == START_MARKER:
+            raise error
+
+    bucket.before = fail_for_start_marker
+    assert read_backup(bucket) == expected
+    error = OSError("the bucket is down")
+    with pytest.raises(OSError, match="the bucket is down"):
+        read_backup(bucket)
+
+
+def test_backup_that_is_another_kind_of_file_is_damaged(bucket: FaultyBucket) -> None:
+    """[ACTOR-128] The error names the file, so that a restore can report it."""
+    bucket.objects[BACKUP] = gzip.compress(b"-- a database dump\n" * 10)
+    with pytest.raises(UnusableStorageError, match=f"{BACKUP}: damaged"):
+        read_backup(bucket)

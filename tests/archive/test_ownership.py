@@ -314,8 +314,17 @@ def test_only_one_of_two_racing_take_overs_succeeds(is_simultaneous: bool) -> No
 
 @pytest.mark.parametrize(
     "record",
-    [b"", b"\xff", b"[" * 3000, b" " * 5000, b'{"owner": "x", "start_time": 1, "restored_from": null}'],
-    ids=["empty", "not text", "nested", "large", "bad id"],
+    [
+        b"",
+        b"\xff",
+        b"[" * 3000,
+        b" " * 5000,
+        b'{"owner": "x", "start_time": 1, "restored_from": null}',
+        f'{{"owner": "{OTHER}", "restored_from": null}}'.encode(),
+        f'{{"owner": "{OTHER}", "start_time": 0, "restored_from": null}}'.encode(),
+        f'{{"owner": "{OTHER}", "start_time": 1, "restored_from": ["../other", 7]}}'.encode(),
+    ],
+    ids=["empty", "not text", "nested", "large", "bad id", "no time", "bad time", "bad chain"],
 )
 def test_malformed_record_makes_its_timeline_ambiguous(record: bytes) -> None:
     """[ACTOR-126] If the file that names an archive's owner is malformed, the owner counts as unclear.
@@ -327,3 +336,36 @@ def test_malformed_record_makes_its_timeline_ambiguous(record: bytes) -> None:
     listing = listing_of(bucket)
     assert listing.is_ambiguous(listing.current)
     assert not listing.is_empty
+
+
+def test_take_over_that_was_interrupted_before_its_record_changes_nothing(tmp_path: Path) -> None:
+    """[ACTOR-126] A crash can leave the record's folder empty. The owner stays, and a retry succeeds."""
+    bucket = Folder(tmp_path)
+    take_over(bucket, OTHER)
+    (tmp_path / "owner-0000000002").mkdir()
+    listing = listing_of(bucket)
+    assert listing.current.owner == OTHER
+    assert not listing.is_ambiguous(listing.current)
+    successor = OwnerId("ef" * 16)
+    take_over(bucket, successor)
+    assert listing_of(bucket).current.owner == successor
+
+
+def test_take_over_is_refused_if_no_backup_could_be_dated_after_it() -> None:
+    """[ACTOR-126] The refusal writes nothing, because the record would read as damaged."""
+    bucket = FaultyBucket()
+    add_foreign_chain(bucket, 10**13 - 1, "cd" * 16)
+    objects = dict(bucket.objects)
+    with pytest.raises(casty.UnusableStorageError, match="dated so late that none can follow it"):
+        take_over(bucket, OTHER)
+    assert bucket.objects == objects
+
+
+def test_two_members_can_report_the_same_conflict() -> None:
+    """[ACTOR-126] The second report is not an archive failure."""
+    bucket = FaultyBucket()
+    take_over(bucket, OTHER)
+    timeline = listing_of(bucket).current
+    for _ in range(2):
+        OwnerRecords(bucket).mark_conflict(timeline, OTHER)
+        assert listing_of(bucket).is_ambiguous(timeline)
