@@ -15,19 +15,23 @@ import pytest
 from casty import (
     Actor,
     ApplicationError,
+    CommitUncertainError,
     Context,
     DiskFullError,
     DistributedActorSystem,
     Done,
     Job,
     LeaseLostError,
+    NotExecutedError,
     ReplicatedActor,
     ReplicatedContext,
 )
 from casty.cli.admin.status import fetch_report, format_report
 from casty.errors import ActorNotFoundError, ChangeRefusedError, StoreFullError
+from casty.log.calls.leader_route import LeaderRoute
 from casty.monitoring import metrics
 from casty.replicated.admin import repairs
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.leader.timers import Timers
 from casty.replicated.leases.client import Lease
 from casty.testing import Cluster
@@ -158,6 +162,79 @@ async def test_delete_by_prefix_asks_first_and_works_in_steps(
         await casty(system, "casty actors delete it --yes")
 
 
+async def test_bulk_delete_that_fails_halfway_reports_how_far_it_got(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[REPAIR-1] Once some actors are deleted, the command no longer claims that a failure had no effect."""
+    monkeypatch.setattr(repairs, "STEP_KEYS", 1)
+    monkeypatch.setattr(repairs, "REQUEST_STEPS", 2)
+    system = await cluster.start(1, setup)
+    for number in range(5):
+        await ask(system, f"it/{number}", ADD)
+    line = "casty actors delete it --prefix '' --yes"
+    change = Pipeline.change
+    steps_left = 0
+
+    def change_or_refuse(pipeline: Pipeline, *arguments: Any, **options: Any) -> Any:
+        nonlocal steps_left
+        if not steps_left:
+            raise NotExecutedError("this member no longer leads")
+        steps_left -= 1
+        return change(pipeline, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Pipeline, "change", change_or_refuse)
+        with pytest.raises(ChangeRefusedError, match="no longer leads"):
+            await casty(system, line)
+        steps_left = 3  # The second request fails after its first step.
+        with pytest.raises(CommitUncertainError, match="3 of 5 actors deleted; rerun the command for the rest"):
+            await casty(system, line)
+    assert [await ask(system, f"it/{number}", COUNT) for number in range(5)] == [0, 0, 0, 1, 1]
+    assert (await casty(system, line)).endswith("\n2 actors deleted\n")
+
+
+async def test_repair_whose_answer_is_lost_warns_that_its_report_may_be_wrong(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[REPAIR-1] [REPAIR-4] The retry finds the first attempt's work done, so it reports too little."""
+    system = await cluster.start(1, setup)
+    await ask(system, "it/a", ADD)
+    ask_leader = LeaderRoute.ask
+    to_lose = {"set", "delete"}
+
+    async def lose_first_answer(route: LeaderRoute, actor: str, request: Any) -> Any:
+        response = await ask_leader(route, actor, request)
+        if request["op"] in to_lose:
+            to_lose.remove(request["op"])
+            raise CommitUncertainError("the connection was lost")
+        return response
+
+    monkeypatch.setattr(LeaderRoute, "ask", lose_first_answer)
+    assert "value was 2, and is now 2" in await casty(system, "casty actors set it/a value 2")
+    assert "the old value may be its result" in capsys.readouterr().err
+    output = await casty(system, "casty actors delete it/a --yes")
+    assert output.endswith("0 actors deleted, and perhaps more in an attempt that got no answer\n")
+
+
+async def test_unsafe_command_line_changes_nothing(cluster: Cluster) -> None:
+    """[ACTOR-89] Ignoring `--prefix`, for example, would drop the dead letters of every actor."""
+    system = await cluster.start(1, setup, max_frame_size=65_536)
+    await ask(system, "it/a", note("x" * 30_000))
+    for line, error, text in (
+        ("outbox --drop-all --prefix a --yes", ValueError, "--prefix needs --name"),
+        ("outbox --name it", ValueError, "--name needs --retry-all or --drop-all"),
+        ("delete it/a --json", ValueError, "--json needs --yes"),
+        ("delete '$lease/a' --yes", ChangeRefusedError, "is a built-in actor"),
+        ("leases --break report --yes", ActorNotFoundError, "the lease 'report' is not held"),
+        (f"set it/a value --force \"'{'x' * 40_000}'\"", ChangeRefusedError, "too large for a log entry"),
+    ):
+        with pytest.raises(error, match=text):
+            await casty(system, f"casty actors {line}")
+    assert await ask(system, "it/a", NOTES) == ["x" * 30_000]
+    assert await ask(system, "it/a", COUNT) == 0
+    assert await casty(system, "casty actors leases") == "No lease is held.\n"
+
+
 @pytest.mark.parametrize(
     "fields",
     [
@@ -261,6 +338,22 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
         assert sorted(await ask(system, address, NOTES)) == ["client", "sent", "timer"]
     with pytest.raises(ActorNotFoundError):
         await casty(system, "casty actors pause typo")
+
+
+@pytest.mark.parametrize(("is_sent", "error"), [(False, NotExecutedError), (True, CommitUncertainError)])
+async def test_resume_without_an_answer_is_uncertain_only_if_it_was_sent(
+    cluster: Cluster, is_sent: bool, error: type[Exception]
+) -> None:
+    """[ACTOR-90] A frozen leader may still execute a request that it has received."""
+    system = await cluster.start(1, setup)
+    await casty(system, "casty actors pause")
+    if is_sent:
+        cluster.pause("n1")
+    else:
+        await cluster.kill("n1")
+        await asyncio.sleep(1)
+    with pytest.raises(error):
+        await system.resume_actors(timeout=2)
 
 
 async def test_held_timers_are_skipped_once_and_in_bulk(

@@ -12,13 +12,14 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
-from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
+from casty.cluster.backups import APPLY_SECONDS, KEEP_SECONDS, PART_BYTES
 from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_with_retry
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
 from casty.storage.record_codec import FORMAT
 from casty.testing import Cluster
+from casty.types import LogPosition
 from casty.wire import store_formats
 from tests.cluster.inside import node_parts
 from tests.log.appliers import states_in
@@ -54,7 +55,7 @@ async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> 
     """Concurrent backups may even share a file. Each one pins its snapshot, but only for a limited time."""
     system = await cluster.start(1, Members(Large))
     await commit(cluster, "old")
-    slow, _abandoned = [await ask_with_retry(node_parts(system), "n1", NEW, 5) for _ in range(2)]
+    slow, abandoned = [await ask_with_retry(node_parts(system), "n1", NEW, 5) for _ in range(2)]
     await commit(cluster, "new")
     copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
     assert await asyncio.gather(*copies) == [(b"", ["old", "new"])] * 3
@@ -66,6 +67,8 @@ async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> 
     assert len(kept) == 1
     await asyncio.sleep(KEEP_SECONDS + 1)
     assert not kept
+    late = await ask_with_retry(node_parts(system), "n1", NEW | {"backup": abandoned["backup"], "offset": 1}, 5)
+    assert "no such backup is in progress" in late["reason"]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["daily", "hourly"]  # noqa: ASYNC240
 
 
@@ -97,14 +100,20 @@ async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster
     assert await states_in_backup(system, tmp_path / "backup") == (b"", ["committed"])
 
 
+@pytest.mark.parametrize("is_truncated", [False, True], ids=["changed", "truncated"])
 async def test_a_damaged_snapshot_replaces_no_backup(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    is_truncated: bool,
 ) -> None:
     """Without a check during the backup, the damage would be discovered only at the restore."""
     read, file = SnapshotFiles.read, tmp_path / "backup"
 
     def damaged(*arguments: Any) -> bytes:
-        return read(*arguments).replace(b"intact", b"broken")
+        data = read(*arguments)
+        return data[:-1] if is_truncated else data.replace(b"intact", b"broken")
 
     system = await cluster.start(1, Members())
     await commit(cluster, "intact")
@@ -133,3 +142,40 @@ async def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(
     await system.ref("notes", Notes).ask("committed")
     store, values = await states_in_backup(system, tmp_path / "backup")
     assert (b"committed" in store, values, await older) == (True, ["value"], True)
+
+
+async def test_a_command_that_names_no_file_format_gets_no_backup(cluster: Cluster) -> None:
+    """An old `casty` command would label the data with its own format, and so write a wrong backup."""
+    system = await cluster.start(1)
+    answer = await ask_with_retry(node_parts(system), "n1", {"op": "snapshot", "backup": None, "offset": 0}, 5)
+    assert "upgrade the `casty` command" in answer["reason"]
+    assert "data" not in answer
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_stuck", [False, True], ids=["slow", "stuck"])
+async def test_a_backup_waits_for_a_member_only_while_it_applies_entries(
+    cluster: Cluster, is_stuck: bool
+) -> None:
+    """A member that is replaying its log may need longer than `APPLY_SECONDS`, as long as it makes progress."""
+    seconds_per_command = 0.0
+
+    class Slow(Values):
+        async def apply(self, command: Any, at: LogPosition) -> None:
+            await asyncio.sleep(seconds_per_command)
+            await super().apply(command, at)
+
+    system = await cluster.start(1, Members(Slow))
+    for value in "abc":
+        await commit(cluster, value)
+    await cluster.kill("n1")
+    seconds_per_command = APPLY_SECONDS * (1.5 if is_stuck else 0.6)
+    restart = asyncio.create_task(cluster.restart("n1"))
+    await asyncio.sleep(3)
+    answer = await ask_with_retry(node_parts(system), "n1", NEW, 10 * APPLY_SECONDS)
+    if is_stuck:
+        assert "not ready" in answer["reason"]
+    else:
+        _, state = states_in(answer["data"])
+        assert state == json.dumps(["a", "b", "c"]).encode()
+    restart.cancel()

@@ -180,6 +180,44 @@ async def test_membership_change_times_out_if_the_leaders_disk_hangs(
         released.set()
 
 
+@pytest.mark.parametrize(("is_sent", "error"), [(False, SystemStoppedError), (True, CommitUncertainError)])
+async def test_shutdown_makes_a_membership_change_uncertain_only_if_it_was_sent(
+    is_sent: bool, error: type[Exception]
+) -> None:
+    """A frozen leader may still execute a request that it has received, but a dead one has received none."""
+    nodes = Cluster()
+    system = await nodes.start(1)
+    if is_sent:
+        nodes.pause("n1")
+    else:
+        await nodes.kill("n1")
+        await asyncio.sleep(1)
+    change = asyncio.create_task(system.change_members(["n1"], timeout=60))
+    await asyncio.sleep(0.1)
+    await system.shutdown()
+    with pytest.raises(error):
+        await change
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"op": "change", "add": ["n1"], "learn": [], "remove": ["n1"], "seconds": 1.0}, "repeats a node id"),
+        ({"op": "change", "remove": ["n1"]}, "supports these operations"),
+        ({"op": "transfer", "to": 1}, "supports these operations"),
+    ],
+    ids=["repeated id", "missing fields", "wrong type"],
+)
+async def test_leader_refuses_a_malformed_request(fields: dict[str, object], reason: str) -> None:
+    """The leader does not rely on the caller's validation, because the caller may be another program."""
+    async with cluster(1) as (n1,), node(n1, node_id="client", member=False) as client:
+        await meshed(n1, client)
+        answer = await client.ref("$cluster", node="n1").ask(fields)
+        assert answer["result"] == "refused"
+        assert reason in answer["reason"]
+        assert voters(n1) == ["n1"]
+
+
 async def test_impossible_request_is_refused_with_a_reason() -> None:
     """An invalid membership change or leadership transfer raises an error and leaves the voters unchanged."""
     async with cluster() as nodes:
@@ -225,6 +263,23 @@ async def test_leadership_is_transferred_on_request_and_at_shutdown() -> None:
         await target.shutdown()
         rest = others(nodes, target)
         await until(lambda: any(each.is_leader for each in rest))
+
+
+async def test_transfer_is_uncertain_if_the_caller_cannot_catch_up_in_time() -> None:
+    """Leadership has moved by then, so the error must not say that nothing happened."""
+    async with cluster() as nodes:
+        leader = await append(nodes, 1)
+        caller, target = others(nodes, leader)
+        released = asyncio.Event()
+
+        async def apply(command: object) -> None:
+            await released.wait()
+
+        caller.set_apply_callback(apply)
+        with pytest.raises(CommitUncertainError, match="the old leader has stepped down, but"):
+            await caller.transfer_leadership(target.node_id, timeout=1)
+        assert target.is_leader
+        released.set()
 
 
 async def test_non_member_nodes_know_the_current_leader() -> None:
