@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import sys
+from dataclasses import make_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -346,6 +347,85 @@ async def test_embedded_logs_the_progress_of_a_long_build(
         async with casty.embedded(tmp_path, App(SharingPerson)) as system:
             assert status(system)["by_email"].state == "complete"
     assert "building the index person.by_email: " in caplog.text
+
+
+OldParcel = make_dataclass("Parcel", ["ounces"])
+NewParcel = make_dataclass("Parcel", ["weight"])
+
+
+class Recipient(Person):
+    def __init__(self) -> None:
+        super().__init__()
+        self.parcels = casty.Table[int, Any]()
+
+    async def receive(self, msg: Update | Delete, ctx: casty.ReplicatedContext[Update | Delete]) -> None:
+        self.parcels[1] = OldParcel(50)
+
+
+class NumberedPerson(Person):
+    """A version with other attributes, which cannot load a stored `Recipient`."""
+
+    def __init__(self) -> None:
+        self.number = 0
+
+    @casty.index
+    def by_number(self) -> list[tuple[int]]:
+        return [(self.number,)]
+
+
+class WeightedPerson(Recipient, SharingPerson):
+    """A version with two indexes, of which only `by_weight` reads the parcels."""
+
+    def weights(self) -> list[tuple[int]]:
+        return [(parcel.weight,) for parcel in self.parcels.values()]
+
+    @casty.index
+    def by_weight(self) -> list[tuple[int]]:
+        return self.weights()
+
+
+class LenientPerson(WeightedPerson):
+    """A version whose index method hides the error of an unreadable row."""
+
+    def weights(self) -> list[tuple[int]]:
+        try:
+            return super().weights()
+        except BaseException:
+            return []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("version", "states"),
+    [
+        (NumberedPerson, {"by_number": "stuck"}),
+        (WeightedPerson, {"by_email": "complete", "by_weight": "stuck"}),
+        (LenientPerson, {"by_email": "complete", "by_weight": "stuck"}),
+    ],
+)
+async def test_a_build_does_not_skip_an_actor_that_it_cannot_read(
+    cluster: Cluster, version: type[Person], states: dict[str, str]
+) -> None:
+    """[ACTOR-122] An index that needs unreadable state is stuck until the actor is deleted.
+
+    That holds even if the index method catches the error. The actor's other indexes are built.
+    """
+    app = App(Recipient)
+
+    def setup(system: casty.DistributedActorSystem) -> None:
+        system.register_type(OldParcel if app.person is Recipient else NewParcel, "Parcel")
+        app(system)
+
+    system = await cluster.start(1, setup, accept_unreadable=True)
+    await update(system, 1, "a")
+    await app.deploy(cluster, version)
+    indexes = status(cluster.systems["n1"])
+    assert {name: each.state for name, each in indexes.items()} == states
+    (stuck,) = (each for each in indexes.values() if each.state == "stuck")
+    assert "this version cannot read its state" in stuck.reason
+    await command(system, "casty actors delete person/1 --yes")
+    await asyncio.sleep(2)
+    assert {each.state for each in status(cluster.systems["n1"]).values()} == {"complete"}
 
 
 class HostilePerson(Person):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from casty import DistributedActorSystem, StoreFullError
 from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.replicated.store import blocks, pager, sorted_file
+from casty.storage.files import FileStorage
 from casty.testing import Cluster
 from casty.testing.sim.files import File
 from tests.cluster.inside import node_parts
@@ -150,6 +152,27 @@ async def test_bad_index_is_rebuilt(cluster: Cluster) -> None:
     await cluster.restart("n1")
     await check_values(system)
     assert files_of(cluster, "n1", ".idx")[name].cached != index.cached
+
+
+async def test_index_that_cannot_be_saved_is_rebuilt_at_the_next_start(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-105] Until then, the member pages with the index that it has in memory."""
+
+    def fail(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(FileStorage, "save_index", fail)
+        system = await cluster.start(1, setup, max_store_size=LIMIT)
+        await fill(system)
+        await check_paged_and_equal(cluster)
+        await cluster.kill("n1")
+    assert "cannot save the index, so the next start will rebuild it" in caplog.text
+    assert not files_of(cluster, "n1", ".idx")
+    await cluster.restart("n1")
+    await check_values(system)
+    assert files_of(cluster, "n1", ".idx")
 
 
 def swallow_errors(self: Scripted, ctx: Context) -> object:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from itertools import pairwise
 from pathlib import Path
 from zlib import crc32
@@ -66,3 +67,49 @@ async def test_unreadable_keys_of_0_5_are_kept_only_as_checksums(tmp_path: Path)
     await file.save(file.record._replace(passed=b"fingerprints"))
     assert opened(tmp_path).record == file.record
     assert key not in (tmp_path / FILE).read_bytes()
+
+
+@pytest.mark.parametrize("operation", ["map", "write_mapped"])
+async def test_failed_save_is_logged_and_keeps_the_old_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, operation: str
+) -> None:
+    """[ACTOR-96] A full disk does not fail the check, and a later save succeeds once there is space."""
+
+    def fail(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    old, lost, new = (CheckRecord(b"storage", version, unreadable=[]) for version in (b"old", b"lost", b"new"))
+    file = opened(tmp_path)
+    await file.save(old)
+    with monkeypatch.context() as patch:
+        patch.setattr(Disk, operation, fail)
+        await file.save(lost)
+    assert "cannot save the compatibility check, so the next start repeats it" in caplog.text
+    assert opened(tmp_path).record == old
+    await file.save(new)
+    assert opened(tmp_path).record == new
+
+
+async def test_file_that_cannot_be_opened_keeps_the_record_in_memory(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-96] The member still starts, with one warning."""
+    (tmp_path / FILE).mkdir()
+    file = opened(tmp_path)
+    record = CheckRecord(b"storage", b"fingerprints")
+    await file.save(record)
+    assert file.record == record
+    (warning,) = caplog.messages
+    assert "results will not be kept" in warning
+
+
+async def test_damaged_header_reads_as_no_record_and_does_not_grow_the_file(tmp_path: Path) -> None:
+    """[ACTOR-96] A header that claims a huge record must not make the member fill its disk to map it."""
+    header = memoryview(bytearray(128)).cast("Q")
+    header[0] = 1 << 62 | 1 << 30
+    (tmp_path / FILE).write_bytes(header)
+    file = opened(tmp_path)
+    assert file.record == CheckRecord()
+    await file.save(CheckRecord(b"storage", b"fingerprints", unreadable=[]))
+    assert opened(tmp_path).record == file.record
+    assert (tmp_path / FILE).stat().st_size < 1000
