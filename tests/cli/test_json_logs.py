@@ -14,7 +14,7 @@ from casty.cli.exit_status import EXIT_APPLICATION, EXIT_USAGE
 from casty.cli.main import main
 
 NOISY = """
-import logging, sys, threading, warnings
+import faulthandler, logging, sys, threading, warnings
 
 class Leak:
     def __del__(self):
@@ -24,9 +24,11 @@ def setup(system):
     warnings.warn("a warning")
     print("two", "\\nlines", file=sys.stderr)
     sys.stderr.buffer.write(b"\\xff\\n")
-    thread = threading.Thread(target=lambda: 1 / 0)
-    thread.start()
-    thread.join()
+    for target in (lambda: 1 / 0, sys.exit):
+        thread = threading.Thread(target=target)
+        thread.start()
+        thread.join()
+    faulthandler.enable()  # needs the descriptor of sys.stderr
     Leak()
     logging.getLogger("shop").info("an order", extra={"order": 7})
     logging.getLogger("shop").info("%d", "a broken log call")
@@ -59,7 +61,9 @@ def test_everything_that_an_application_emits_is_json(tmp_path: Path) -> None:
     assert record_with("an order")["order"] == 7
     for text in ("two \nlines", "\\xff", "ZeroDivisionError", "in a finalizer", "a broken log call"):
         assert record_with(text)["level"] == "ERROR"
+    assert sum("uncaught exception in thread" in each["message"] for each in records) == 1
     assert "Traceback" in record_with("shop:setup failed")["message"]
+    assert "RuntimeError: the end" in record_with("shop:setup failed")["message"]
 
 
 @pytest.mark.extended

@@ -9,6 +9,7 @@ import math
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -71,6 +72,25 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
         for host in hosts[:left]:
             _, writer = await asyncio.open_connection(host, a.listen.port)
             writer.close()
+
+
+async def test_ipv6_address_is_skipped_if_the_kernel_lacks_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host name often resolves to `::1` even where no IPv6 socket can be created."""
+    found = [
+        (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", 0, 0, 0)),
+        (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 0)),
+    ]
+    initialize = socket.socket.__init__
+
+    def without_ipv6(sock: socket.socket, family: int = -1, *arguments: Any, **options: Any) -> None:
+        if family == socket.AF_INET6:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        initialize(sock, family, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    monkeypatch.setattr(socket.socket, "__init__", without_ipv6)
+    async with client(node_id="a") as a, peer_of(a) as peer:
+        assert await peer.ask("nobody", 1)
 
 
 @pytest.mark.platforms("linux", "darwin", reason="on Windows, the second bind already fails")
@@ -161,6 +181,22 @@ async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
             assert await peer.ask("nobody", 1)
     assert failures == 5
     assert caplog.text.count("this node has paused accepting connections: [Errno 24] Too many open files") == 1
+
+
+async def test_connections_are_rejected_while_only_reserved_descriptors_are_free(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The node closes new connections and logs one line, but keeps serving those that it has."""
+    async with client(node_id="a") as a, peer_of(a) as earlier:
+        with monkeypatch.context() as patch:
+            patch.setattr("casty.base.native.descriptor_limit", lambda: listener_module.RESERVE_MIN)
+            async with idle_connections(a.listen, 3) as readers:
+                for reader in readers:
+                    assert await within(reader.read()) == b""
+            assert await earlier.ask("nobody", 1)
+        async with peer_of(a, "later") as later:
+            assert await later.ask("nobody", 1)
+    assert caplog.text.count("is rejecting new connections") == 1
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +17,7 @@ from casty import (
     ActorRef,
     DistributedActorSystem,
     NodeUnreachableError,
+    NotSentError,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -222,3 +224,40 @@ async def test_a_replicated_actor_cannot_be_spawned() -> None:
             await alone.spawn(Account, name="account")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         alone.replicate("account", Account)
         assert await (await alone.lookup("account")).ask(Deposit(2)) == 2
+
+
+async def test_ask_before_the_start_is_not_sent() -> None:
+    system = node(size=1)
+    system.replicate("account", Account)
+    account = system.ref("account", Account)
+    with pytest.raises(NotSentError, match=r"call start\(\) first"):
+        await account.ask(Deposit(1))
+    async with system:
+        assert await account.ask(Balance()) == 0
+
+
+async def test_a_replicated_actor_never_terminates() -> None:
+    """`terminated` keeps waiting even after the actor's only member has shut down."""
+    async with member_and_client() as (member, outside):
+        account = await outside.lookup("account", Account)
+        await member.shutdown()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(account.terminated(), 60)
+
+
+tenant: ContextVar[str] = ContextVar("tenant", default="none")
+connection: ContextVar[object] = ContextVar("connection", default=None)
+
+
+class ContextReader(ReplicatedActor[None]):
+    async def receive(self, msg: None, ctx: ReplicatedContext[None]) -> None:
+        ctx.reply((tenant.get(), connection.get()))
+
+
+async def test_a_context_variable_that_cannot_be_serialized_is_left_out() -> None:
+    """The message is still handled, with the other propagated variables."""
+    async with member_and_client(context=[tenant, connection]) as (member, outside):
+        member.replicate("reader", ContextReader)
+        tenant.set("shop")
+        connection.set(object())
+        assert await outside.ref("reader", ContextReader).ask(None) == ("shop", None)
