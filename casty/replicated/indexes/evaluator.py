@@ -51,7 +51,7 @@ class Evaluator:
         return [self._evaluate_alone(view, address, record, each) for each in indexes]
 
     def _input_hash(self, record: bytes) -> int:
-        """Return a hash that changes whenever the stored actor `record` or the application's code does.
+        """Return a hash of the stored actor's revision and of the application's fingerprint.
 
         An index method that has hung is not called again until this hash changes.
         """

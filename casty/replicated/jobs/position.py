@@ -34,7 +34,7 @@ class Position(NamedTuple):
 
     @property
     def revision(self) -> bytes:
-        """The job's id, which is the revision number that the store issued for it."""
+        """The store revision that identifies the job in its queue."""
         return self.encoded[-REVISION_BYTES:]
 
     @property
