@@ -61,7 +61,7 @@ def set_core_options(system: DistributedActorSystem, **changes: Any) -> None:
 
 
 def free_port() -> int:
-    """Reserve a loopback port, which refuses connections until a server listens on it.
+    """Reserve a port on every IPv4 address. It refuses connections until a server listens on it.
 
     On Linux, the port stays bound until this process exits, so the kernel assigns it to no other socket,
     even while a node restarts. A server can still bind it explicitly with SO_REUSEADDR. Other systems
@@ -72,7 +72,7 @@ def free_port() -> int:
         return host.host.interface.new_port()
     reservation = socket.socket()
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reservation.bind(("127.0.0.1", 0))
+    reservation.bind(("0.0.0.0", 0))  # Some tests use one port on both 127.0.0.1 and 127.0.0.2.
     port: int = reservation.getsockname()[1]
     if sys.platform == "linux":
         reservation.detach()  # The descriptor stays open, but leak checks do not mistake it for a node's.

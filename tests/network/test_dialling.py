@@ -16,7 +16,7 @@ import pytest
 from casty.network import mesh as mesh_module
 from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
 from casty.node.address import Address
-from tests.cluster.harness import client, meshed, until, within
+from tests.cluster.harness import client, free_port, meshed, until, within
 from tests.network.test_tls import Authority, authority, wait_for_failed_dials
 
 on_linux = pytest.mark.needs("loopback")
@@ -66,7 +66,7 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
 ) -> None:
     """PEER-12: An earlier address that refuses the connection causes no delay either."""
     fake_dns(monkeypatch, "two.test", "127.0.0.3", "127.0.0.2", "127.0.0.1")
-    async with client(node_id="a") as a:
+    async with client(node_id="a", port=free_port()) as a:
         with black_hole("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
                 await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
@@ -79,7 +79,7 @@ async def test_an_address_where_tls_hangs_does_not_delay_the_next(
 ) -> None:
     """PEER-12: The connection with the stalled handshake is closed."""
     fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
-    async with client(node_id="a", tls=ca.issue("a")) as a:
+    async with client(node_id="a", port=free_port(), tls=ca.issue("a")) as a:
         with listening("127.0.0.2", a.listen.port) as hanging:
             async with client(f"two.test:{a.listen.port}", node_id="b", tls=ca.issue("b")) as b:
                 await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
@@ -98,7 +98,7 @@ async def test_an_address_without_a_hello_is_tried_last_the_next_time(
     """PEER-12: An address that accepts the connection but stays silent probably belongs to another service."""
     monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
     fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
-    async with client(node_id="a") as a:
+    async with client(node_id="a", port=free_port()) as a:
         with listening("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
                 await within(meshed(a, b))
@@ -114,7 +114,7 @@ async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
     theirs = authority(tmp_path / "theirs", "other")
     fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with (
-        client(node_id="a", tls=ours.issue("a")) as a,
+        client(node_id="a", port=free_port(), tls=ours.issue("a")) as a,
         client(node_id="x", host="127.0.0.2", port=a.listen.port, tls=theirs.issue("x")),
         client(f"two.test:{a.listen.port}", node_id="b", tls=ours.issue("b")) as b,
     ):

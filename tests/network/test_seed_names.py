@@ -8,7 +8,7 @@ import pytest
 
 import casty
 from casty.cli.main import main
-from tests.cluster.harness import client, meshed, node, until, within
+from tests.cluster.harness import client, free_port, meshed, node, until, within
 from tests.network.test_dialling import fake_dns
 from tests.network.test_tls import Authority
 
@@ -23,19 +23,21 @@ async def test_a_name_that_led_to_the_node_itself_is_resolved_again(
     """
     caplog.set_level("INFO")
     fake_dns(monkeypatch, "all.test", "127.0.0.2")
-    async with client(node_id="a", tls=ca.issue("a")) as a:
-        port = a.listen.port
-        async with client(f"all.test:{port}", node_id="b", host="127.0.0.2", port=port, tls=ca.issue("b")) as b:
-            await until(lambda: "own address" in caplog.text)
-            fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
-            await within(meshed(a, b))
+    port = free_port()
+    async with (
+        client(node_id="a", port=port, tls=ca.issue("a")) as a,
+        client(f"all.test:{port}", node_id="b", host="127.0.0.2", port=port, tls=ca.issue("b")) as b,
+    ):
+        await until(lambda: "own address" in caplog.text)
+        fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
+        await within(meshed(a, b))
 
 
 async def test_a_node_without_a_leader_dials_every_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-2: The first node that answers does not know the other one, so gossip cannot find it."""
     fake_dns(monkeypatch, "all.test", "127.0.0.1", "127.0.0.2")
     async with (
-        client(node_id="a") as a,
+        client(node_id="a", port=free_port()) as a,
         client(node_id="b", host="127.0.0.2", port=a.listen.port),
         client(f"all.test:{a.listen.port}", node_id="c") as c,
     ):
@@ -48,7 +50,7 @@ async def test_clients_get_past_a_node_outside_the_cluster(
 ) -> None:
     """PEER-12: The node at the first address either has not joined yet or refuses the client."""
     fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
-    async with node(node_id="a", size=1, cluster="casty") as a:
+    async with node(node_id="a", port=free_port(), size=1, cluster="casty") as a:
         seed = f"all.test:{a.listen.port}"
         async with (
             node(node_id="x", size=3, host="127.0.0.2", port=a.listen.port, cluster=cluster),
@@ -67,7 +69,7 @@ async def test_the_cli_gets_past_a_node_outside_the_cluster(
     """PEER-12: The command tries the name's other addresses if the first node is not in the cluster."""
     fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
     async with (
-        node(node_id="wanted", size=1, cluster="casty") as wanted,
+        node(node_id="wanted", port=free_port(), size=1, cluster="casty") as wanted,
         node(node_id="x", size=3, host="127.0.0.2", port=wanted.listen.port, cluster=cluster),
     ):
         await within(wanted.wait_ready())
