@@ -16,7 +16,7 @@ import math
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from casty.base import descriptors, native, platform
@@ -30,6 +30,9 @@ logger = logger_of(__name__)
 
 BACKLOG = 1024
 """Length of the kernel's queue of new connections."""
+
+EPHEMERAL_PORTS_MAX = 20
+"""Maximum number of ephemeral ports to try in order to find one that is free on every address of a host."""
 
 ACCEPTS_MAX = 8
 """Maximum number of accepts per loop iteration, so that a burst cannot instantly evict a handshake."""
@@ -84,8 +87,25 @@ class Listener:
             )
         except (OSError, UnicodeError) as error:
             raise _cannot_listen(address, error) from None
+        targets = [(family, target) for family, _, _, _, target in found]
+
+        # The kernel chooses an ephemeral port for the first address, and it may be in use on another.
+        attempts_left = EPHEMERAL_PORTS_MAX if port == 0 else 1
+        while True:
+            attempts_left -= 1
+            try:
+                return Address(host, await self._bind_all(targets, port))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE or attempts_left == 0:
+                    raise
+
+    async def _bind_all(self, targets: Sequence[tuple[int, tuple[Any, ...]]], port: int) -> int:
+        """Bind one port on each of the socket addresses that this machine has, and return that port.
+
+        `targets` holds pairs of an address family and a socket address. On OSError, nothing stays bound.
+        """
         missing = None
-        for family, _, _, _, target in found:
+        for family, target in targets:
             try:
                 listening = _bound(family, (target[0], port, *target[2:]))
             except OSError as error:
@@ -98,7 +118,7 @@ class Listener:
                 port = listening.getsockname()[1]  # the same for all addresses of the host
         if missing is not None and not self._sockets:
             raise missing
-        return Address(host, port)
+        return port
 
     def start(self) -> None:
         """Start accepting connections. Raise OSError if another process is now listening on the address."""

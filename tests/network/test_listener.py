@@ -74,6 +74,35 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
             writer.close()
 
 
+@pytest.mark.parametrize("collisions", [3, math.inf])
+async def test_port_zero_looks_for_a_port_that_is_free_on_every_address(
+    collisions: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The port chosen for a host's first address may be in use on its second. The node then tries others."""
+    second = "203.0.113.1"
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 0)) for host in ("127.0.0.1", second)]
+    bind = socket.socket.bind
+    taken: list[int] = []
+
+    def bind_or_collide(sock: socket.socket, address: tuple[str, int]) -> None:
+        host, port = address
+        if host == second and len(taken) < collisions:
+            taken.append(port)
+            raise OSError(errno.EADDRINUSE, "Address already in use")
+        bind(sock, address)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    monkeypatch.setattr(socket.socket, "bind", bind_or_collide)
+    if collisions == math.inf:
+        with pytest.raises(OSError, match=r"cannot listen on 203\.0\.113\.1:\d+: address already in use"):
+            await client(node_id="a").serve()
+        return
+    async with client(node_id="a") as a:
+        assert len(taken) == collisions
+        _, writer = await asyncio.open_connection("127.0.0.1", a.listen.port)
+        writer.close()
+
+
 async def test_ipv6_address_is_skipped_if_the_kernel_lacks_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host name often resolves to `::1` even where no IPv6 socket can be created."""
     found = [
