@@ -96,7 +96,7 @@ class Deadline:
 
 
 class Shutdown:
-    """Runs the steps of a node's graceful shutdown in order. It also works on a node that never started."""
+    """Performs a node's graceful shutdown, one step at a time. It also works on a node that never started."""
 
     def __init__(self, parts: Parts, shutdown_timeout: float | None) -> None:
         self._parts = parts

@@ -206,7 +206,7 @@ _UNCHECKED = (
 
 
 def check_progress(check: Mapping[str, Any]) -> str:
-    """Describe how far a member has got in checking that its code can read the stored data.
+    """Describe the progress of a member's compatibility check, which tests that it can read the stored data.
 
     `check` is the field of that name in the member's status.
     """
