@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from conformance._rules import RULES
-from conformance.case import Level
 from conformance.cases import load
+from conformance.levels import Level
 
 FILE_NAME: Final = "reading.md"
 CORE = "core"
@@ -96,7 +96,7 @@ def _items(page: str, text: str) -> Iterator[_Item]:
     for section in re.split(r"^##? ", prose, flags=re.MULTILINE)[1:]:
         title = section.partition("\n")[0]
         yield _Item(_SECTIONS.get((page, title), _PAGES[page]), page, title, len(section.split()))
-    cases = [case for case in load().values() if case.level is Level.CORE]
+    cases = [case for case in load().values() if Level.CORE.includes(case.level)]
     for rule in rules.split("\n### ")[1:]:
         id = rule.partition("\n")[0]
         needs = [{_PAGES[page], *case.capabilities} - _OBSERVING for case in cases if id in case.rules]

@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import CATALOGUE, Case, Layer, Level
+from conformance.case import CATALOGUE, Case, Layer
 from conformance.cases import load
 from conformance.harness.vectors import vectors
+from conformance.levels import Level
 from conformance.outcome import State
 from conformance.report.text import failure
 from conformance.suite.probe import describe
@@ -51,7 +52,7 @@ def part() -> list[str]:
     """Return the ids of the sampled cases, in catalogue order."""
     firsts: dict[str, Case] = {}
     for case in load().values():
-        core = case.layer is Layer.SCRIPTED and case.level is Level.CORE
+        core = case.layer is Layer.SCRIPTED and Level.CORE.includes(case.level)
         if core and not case.tools and not case.tags and case.seconds <= 60:
             firsts.setdefault(case.id[0], case)
     return [case.id for case in firsts.values()]

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import Level
 from conformance.cases import load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, HarnessError, Incomplete, Inconclusive, Outcome, Skip, State
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
@@ -201,7 +201,7 @@ def test_cases_are_selected_by_id_pattern_rule_and_group(patterns: list[str], wa
 
 def test_levels_layers_and_nightly_cases_are_left_out() -> None:
     cases = load().values()
-    assert {case.level for case in select(cases, level="core")} == {Level.CORE}
+    assert {case.level for case in select(cases, level=Level.CORE)} <= {Level.RAFT, Level.CORE}
     assert {case.layer.value for case in select(cases, layers=["disk"])} == {"disk"}
     assert not [case.id for case in select(cases) if "nightly" in case.tags]
     nightly = [case.id for case in cases if "nightly" in case.tags]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from conformance._rules import RULES
-from conformance.case import Layer, Level
+from conformance.case import Layer
 from conformance.cases import load
+from conformance.levels import Level
 from conformance.suite import traceability
 from tests.mutants.table import SUITE, broken_rules
 from tests.mutants.table import load as load_mutants

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.formation import request_formation_vote, vote_in_formation
 from conformance.cases.common.steps import (
     expect_hello_refused,
@@ -18,6 +18,7 @@ from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, decode_members, entries
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, Server, encode_configuration
 

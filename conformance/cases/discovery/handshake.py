@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from conformance._protocol import HELLO_BYTES_MAX, PENDING_HELLOS_MAX
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_follower, expect_hello_refused, follow_n2, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import Entry, encode, encode_configuration, message
@@ -219,7 +220,7 @@ async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
                 connection.inbox.expect_none("PING")
 
 
-@case("D-33", "HELLO-2", "HELLO-1", harm=Harm.PROTOCOL)
+@case("D-33", "HELLO-2", "HELLO-1", level=Level.RAFT, harm=Harm.PROTOCOL)
 async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
     """A node sends nothing before a peer's hello, and disconnects if any other frame arrives first.
 

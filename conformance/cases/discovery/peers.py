@@ -6,7 +6,7 @@ import asyncio
 import socket
 
 from conformance._protocol import PROTOCOL_VERSION
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import (
     follow_n2,
     listed_addresses,
@@ -18,6 +18,7 @@ from conformance.harness.connection import stop_listening
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import decode, encode, message
@@ -533,7 +534,7 @@ async def every_lane_carries_every_frame(env: CaseEnv) -> None:
                 received.expect(id=2, found=True)
 
 
-@case("D-41", "PEER-8", harm=Harm.LIVENESS)
+@case("D-41", "PEER-8", level=Level.RAFT, harm=Harm.LIVENESS)
 async def pings_are_answered(env: CaseEnv) -> None:
     """A node echoes a ping's id in its pong, and ignores unsolicited pongs.
 

@@ -6,8 +6,9 @@ import time
 from collections import Counter
 from typing import Final
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 ATTEMPTS: Final = 7

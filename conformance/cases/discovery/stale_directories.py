@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance._protocol import BOOTS_MAX
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.stale_directories import (
     ANNOUNCE_SECONDS,
     disconnect,
@@ -17,6 +17,7 @@ from conformance.cases.common.steps import follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
+from conformance.levels import Level
 from conformance.wire.message import Boot, message
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from conformance.case import Harm, Layer, Level, case
+from conformance.case import Harm, Layer, case
 from conformance.cases.common.slow_disks import STRACE, SYNC_DELAY, Stopwatch
 from conformance.cases.common.steps import follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import slow
 from conformance.harness.peer.scripted_cluster import entries
+from conformance.levels import Level
 
 
 @case(

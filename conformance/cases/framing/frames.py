@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance._protocol import FRAME_BYTES_MAX, REQUESTS, RESPONSES, TYPE_NAMES
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import (
     FENCE_PING_ID,
     expect_kv,
@@ -19,6 +19,7 @@ from conformance.cases.common.steps import (
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import descriptors, memory
 from conformance.harness.peer.client import Client
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Sent
 from conformance.wire.frame import Frame

@@ -24,6 +24,7 @@ from conformance.harness.node.disk import files
 from conformance.harness.node.stderr import ERROR_LINES, excerpt, last_output_clause
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 EXIT_SECONDS = 10.0
@@ -173,7 +174,7 @@ async def end_of_input_is_ignored_by_default(env: CaseEnv) -> None:
     await client.connection.ping()
 
 
-@case("L-06", "LAUNCH-5", harm=Harm.PROTOCOL)
+@case("L-06", "LAUNCH-5", level=Level.RAFT, harm=Harm.PROTOCOL)
 async def describe_prints_the_capabilities(env: CaseEnv) -> None:
     """With --describe, the command prints one JSON object and exits with status 0. READY has the same values.
 

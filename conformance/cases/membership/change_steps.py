@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.membership import wait_for_leader_commit
 from conformance.cases.common.stale_directories import disconnect
 from conformance.cases.common.steps import acknowledge_all, next_heartbeats, start_as_leader, wait_for_entry
@@ -11,6 +11,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 CAPS = ("members",)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.membership import wait_for_leader_commit
 from conformance.cases.common.steps import (
     acknowledge_all,
@@ -22,6 +22,7 @@ from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from conformance._protocol import FRAME_BYTES_MAX
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import (
     expect_kv,
     expect_kv_error,
@@ -17,6 +17,7 @@ from conformance.cases.common.steps import (
 )
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import memory, peak
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 from conformance.wire.msgpack_writer import Raw

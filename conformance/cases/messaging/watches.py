@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_exit, start_with_client
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
 

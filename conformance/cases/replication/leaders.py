@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance._protocol import FRAME_BYTES_MAX, INFLIGHT_BYTES_MAX
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.leaders import reset_dialed_connections
 from conformance.cases.common.steps import (
     commit_put,
@@ -18,6 +18,7 @@ from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 
@@ -31,7 +32,7 @@ async def next_append_before(peer: Peer, index: int) -> Received:
     )
 
 
-@case("R-16", "LEADER-5", "APPEND-2", harm=Harm.LIVENESS)
+@case("R-16", "LEADER-5", "APPEND-2", level=Level.RAFT, harm=Harm.LIVENESS)
 async def leader_finds_the_match_without_hints(env: CaseEnv) -> None:
     """A leader finds the last common entry even if the follower's refusals have no hints.
 

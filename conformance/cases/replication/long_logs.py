@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 
 from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES, BATCH_BYTES_MAX
-from conformance.case import Harm, Layer, Level, case
+from conformance.case import Harm, Layer, case
 from conformance.cases.common.long_logs import NIGHTLY, put_many
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 

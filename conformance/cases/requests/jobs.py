@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Any, Final
 
-from conformance.case import Level, case
+from conformance.case import case
 from conformance.cases.common.jobs import FIRST_JOB, QUEUE
 from conformance.cases.common.sessions import (
     CAPS,
@@ -30,6 +30,7 @@ from conformance.cases.requests.replicated_store import (
 )
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import stamp
 from conformance.wire.describe import value_text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from conformance.case import Level, case
+from conformance.case import case
 from conformance.cases.common.leases import (
     HOUR_MS,
     LEASE,
@@ -19,6 +19,7 @@ from conformance.cases.common.sessions import CAPS, expect_response, ok, open_se
 from conformance.cases.common.steps import start_single_node
 from conformance.cases.requests.replicated_store import observe
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.value import pack
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.stale_directories import restart_follower
 from conformance.cases.common.steps import acknowledge_all, commit_put, expect_kv, follow_n2, start_as_leader
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.compaction import receive_snapshot
 from conformance.cases.common.replicated_store import batch_entry
 from conformance.cases.common.sessions import (
@@ -37,6 +37,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import (
     MARK,

@@ -6,12 +6,13 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_hello_refused, follow_n2, start_with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import own_address
 from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.peer.client import Client
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
 from conformance.wire.msgpack_writer import Ext

@@ -7,7 +7,7 @@ import socket
 import ssl
 from typing import Final
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.jobs import FIRST_JOB, QUEUE
 from conformance.cases.common.leases import LEASE, NEXT_BOOT_ID, acquire_message, expect_renewal, expect_token
 from conformance.cases.common.sessions import (
@@ -28,6 +28,7 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.credentials import Credentials, certificate, environment
 from conformance.harness.peer.peer import HandshakeError, Peer
 from conformance.harness.peer.scripted_cluster import EAGER_MS, ScriptedCluster
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import message

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from zlib import crc32
 
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.compaction import (
     check_chunk,
     next_chunk,
@@ -22,6 +22,7 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
 from conformance.harness.timeout import input_timeout
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
 from conformance.wire.value import pack

@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from conformance._protocol import CHUNK_BYTES_MAX
-from conformance.case import Harm, Level, case
+from conformance.case import Harm, case
 from conformance.cases.common.cluster_ids import expect_announced, wait_for_pre_vote
 from conformance.cases.common.formation import vote_in_formation
 from conformance.cases.common.snapshots import CAPS, STATE, expect_values, install_snapshot, snapshot_chunk
 from conformance.cases.common.steps import INSPECTION, follow_n2, start_and_connect_n1, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.levels import Level
 from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 

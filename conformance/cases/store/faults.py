@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from conformance.case import CaseFunction, Harm, Layer, Level, case
+from conformance.case import CaseFunction, Harm, Layer, case
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.store.mixed import play_mixed
 from conformance.store.store import WRITES_MIN, Store, together
 
