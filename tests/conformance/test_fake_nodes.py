@@ -265,4 +265,4 @@ def test_a_run_without_its_packages_says_what_to_install(tmp_path: Path) -> None
 def test_no_unexpected_skips_names_a_case_that_did_not_run(tmp_path: Path) -> None:
     ended = conformance_run(tmp_path, ["E-01", "R-14"], fake_node("always_grants"), "--no-unexpected-skips")
     assert ended.status == 2
-    assert "conformance: R-14 did not run, but the baseline requires it: UNSUPPORTED" in ended.err
+    assert "conformance: R-14 did not run, but the baseline requires it: SKIP" in ended.err

@@ -174,7 +174,7 @@ def test_cases_for_undeclared_features_are_not_run(tmp_path: Path) -> None:
         raise AssertionError
 
     outcome = play(run, tmp_path, replace(load()["E-01"], capabilities=frozenset({"tls"})))
-    assert (outcome.state, outcome.reason) == (State.UNSUPPORTED, "not declared: tls")
+    assert (outcome.state, outcome.reason) == (State.SKIP, "not declared: tls")
 
 
 def test_a_passing_case_leaves_its_folder_only_when_asked_to(tmp_path: Path) -> None:

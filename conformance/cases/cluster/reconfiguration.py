@@ -16,7 +16,6 @@ from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.clients import EXACT
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import PASSIVE_MS, CaseEnv
-from conformance.outcome import Skip
 
 CAPS: Final = ("members",)
 EXACT_CAPS: Final = ("members", "replicas", "reads")
@@ -157,6 +156,7 @@ async def leadership_transfers_survive_crashes(env: CaseEnv) -> None:
     layer=Layer.LIVE,
     harm=Harm.PROTOCOL,
     capabilities=CAPS,
+    needs_reference=True,
     seconds=240,
 )
 async def reference_node_is_replaced(env: CaseEnv) -> None:
@@ -167,10 +167,7 @@ async def reference_node_is_replaced(env: CaseEnv) -> None:
     expect: the clients make progress with the leader and n3; no data is lost
     why: both implementations must count the same majorities while the members change
     """
-    reference = env.settings.reference
-    if not reference:
-        raise Skip("no reference implementation was given (--reference)")
-    cluster = await env.cluster(commands={"n3": reference}, is_started=False)
+    cluster = await env.cluster(commands={"n3": env.settings.reference}, is_started=False)
     node = cluster.nodes["n3"]
     node.launch = replace(node.launch, election_ms=PASSIVE_MS)
     await cluster.start()

@@ -9,7 +9,7 @@ from conformance.cases.common.steps import next_heartbeats, start_as_leader, wai
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
-from conformance.outcome import ExpectationFailed, Unsupported
+from conformance.outcome import ExpectationFailed, Skip
 
 
 async def expect_lost_log_detected(scripted: ScriptedCluster, peer: Peer) -> None:
@@ -112,7 +112,7 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     await next_heartbeats(scripted, n3)
     later = (each for each in n2.requests.all if each.get("prev_log_index") == 2 and each["entries"])
     if (second := next(later, None)) is None:
-        raise Unsupported("the node does not pipeline requests, which is allowed")
+        raise Skip("the node does not pipeline requests, which is allowed")
     n2.requests.skip()
     n2.acknowledge(first)
     n2.answer(second, success=False, match_index=0, conflict_index=2)

@@ -13,7 +13,7 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
 from conformance.levels import Level
-from conformance.outcome import ExpectationFailed, Unsupported
+from conformance.outcome import ExpectationFailed, Skip
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict
 
@@ -113,7 +113,7 @@ async def new_leader_gives_no_stale_read_index(env: CaseEnv) -> None:
     await scripted.commit(first_requests)
     response = await client.connection.receive("ASK_RES", id=read)
     if response.get("code") is not None:
-        raise Unsupported("the node has no actor $log, which READ-5 only recommends")
+        raise Skip("the node has no actor $log, which READ-5 only recommends")
     answer = response.get("value")
     if not is_dict(answer) or "index" not in answer:
         await _expect_log_reply(client, "read", index=3)
@@ -232,12 +232,12 @@ async def _connect_reader(scripted: ScriptedCluster, peer: Peer) -> Client:
     All peers also stop answering heartbeats, so that the leader cannot confirm a read through them.
 
     Raises:
-        Unsupported: The node has no actor `$log`.
+        Skip: The node has no actor `$log`.
     """
     client = Client(peer, await peer.dial(scripted.node.address, scripted.node.node_id, "actor"))
     response = await client.ask("$log", {"op": "read"})
     if response.get("code") is not None:
-        raise Unsupported("the node has no actor $log, which READ-5 only recommends")
+        raise Skip("the node has no actor $log, which READ-5 only recommends")
     for each in scripted.peers:
         each.acks_heartbeats = False
     return client
