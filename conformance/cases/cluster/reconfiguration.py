@@ -16,6 +16,7 @@ from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.clients import EXACT
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import PASSIVE_MS, CaseEnv
+from conformance.levels import Level
 
 CAPS: Final = ("members",)
 EXACT_CAPS: Final = ("members", "replicas", "reads")
@@ -47,7 +48,16 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
         await cluster.start(other)
 
 
-@case("C-29", "MEMBERS-8", "MEMBERS-9", "MEMBERS-10", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
+@case(
+    "C-29",
+    "MEMBERS-8",
+    "MEMBERS-9",
+    "MEMBERS-10",
+    level=Level.RAFT,
+    layer=Layer.LIVE,
+    capabilities=CAPS,
+    seconds=300,
+)
 async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
     """A cluster stays available while all its servers are replaced one at a time.
 

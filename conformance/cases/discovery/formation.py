@@ -419,7 +419,7 @@ async def blocked_formation_is_logged(env: CaseEnv) -> None:
     try:
         async with asyncio.timeout(env.timeout):
             while not any("n4" in line and "n2" in line for line in scripted.node.stderr_excerpt()):
-                await client.value("$sleep", 0.1)
+                await client.sleep(0.1)
     except TimeoutError:
         expected = "a line on standard error that names n2 and n4"
         raise ExpectationFailed(expected, f"none within {env.timeout:.1f} s") from None

@@ -200,7 +200,7 @@ async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
     for peer in scripted.peers:
         peer.answers_hello = False
     await scripted.meet()
-    await (await scripted.client()).value("$sleep", 1.0)
+    await (await scripted.client()).sleep(1.0)
     for peer in scripted.peers:
         dialled = [connection for connection in peer.connections if connection is not peer.raft]
         if not dialled:

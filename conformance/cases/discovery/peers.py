@@ -113,7 +113,7 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     n3.raft.send(*lists)
     for _ in range(20):
         (await n2.ask(n2.append(1, (1, 1)), seconds=env.scaled(1.0))).expect(success=True)
-        await client.value("$sleep", 0.05)
+        await client.sleep(0.05)
     n4 = env.peer("n4")
     await n4.listen()
     received = await (await n4.dial(scripted.node.address, "n1")).receive("PEER_LIST.peers")
@@ -151,7 +151,7 @@ async def seed_that_is_down_is_dialled_again(env: CaseEnv) -> None:
     host, port = sock.getsockname()
     seed = env.peer("n2")
     scripted = await env.scripted(launch=env.launch(seeds=[f"{host}:{port}"]))
-    await (await scripted.client()).value("$sleep", 1.0)
+    await (await scripted.client()).sleep(1.0)
     await seed.listen(sock)
     await seed.dialled()
 
@@ -303,7 +303,7 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     await n3.listen()
     n2.raft.send(n2.peers(("n1", other.address), ("n1", own.address), ("n3", n3.address), ("n4", mirror)))
     await n3.dialled()
-    await (await scripted.client()).value("$sleep", 1.0)
+    await (await scripted.client()).sleep(1.0)
     if any(lanes.count(lane) > 10 for lane in set(lanes)):  # with backoff, ten retries take over 20 s
         raise ExpectationFailed("backoff at an address that answered SELF_CONNECTION", f"{len(lanes)} hellos")
     for decoy in (own, other):
@@ -352,7 +352,7 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
     n2.address = await other_listener.listen()
     own.append(await n2.dial(scripted.node.address, "n1", "all"))
     await scripted.meet(n3, back=True)
-    await (await scripted.client()).value("$sleep", 0.3)
+    await (await scripted.client()).sleep(0.3)
     dialled = [
         connection
         for connection in (*n2.connections, *other_listener.connections)
@@ -385,7 +385,7 @@ async def redial_uses_backoff(env: CaseEnv) -> None:
     host, port = server.sockets[0].getsockname()
     scripted = await env.scripted(launch=env.launch(seeds=[f"{host}:{port}"]))
     before = attempts
-    await (await scripted.client()).value("$sleep", 2.0)
+    await (await scripted.client()).sleep(2.0)
     if not 2 <= attempts - before <= 24:
         raise ExpectationFailed("2 to 24 attempts in two seconds", f"{attempts - before}")
 

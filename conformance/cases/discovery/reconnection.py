@@ -23,7 +23,7 @@ async def hello_cancels_the_backoff(env: CaseEnv) -> None:
 
     given: n2, the seed of n1, has closed seven connections of one lane without a hello
     when: n2 dials n1 and sends a hello
-    expect: n1 dials n2 before it has answered 15 asks of `$sleep` for 0.1 s, one at a time
+    expect: n1 dials n2 within 15 pauses of 0.1 s, after each of which it answers a ping
     why: otherwise a node that returns waits up to 10 s for the connections of the others
     """
     n2 = env.peer("n2")
@@ -33,17 +33,17 @@ async def hello_cancels_the_backoff(env: CaseEnv) -> None:
     client = await scripted.client()
     failed = Counter[str | None]()
     while max(failed.values(), default=0) < ATTEMPTS:
-        await client.value("$sleep", 0.05)
+        await client.sleep(0.05)
         for connection in [each for each in n2.connections if each.hello is not None]:
             failed[connection.lane] += 1
             await n2.disconnect(connection)
     n2.answers_hello = True
     began = time.monotonic()
     for _ in range(3):  # n1 notices the failure
-        await client.value("$sleep", 0.1)
+        await client.sleep(0.1)
     own = await n2.dial(scripted.node.address, "n1", "actor")
     for _ in range(15):  # use the node's own clock, so that a slow node gets more time
-        await client.value("$sleep", 0.1)
+        await client.sleep(0.1)
         if n2.connections != [own]:
             waited = time.monotonic() - began
             env.require(

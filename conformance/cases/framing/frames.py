@@ -48,7 +48,7 @@ async def slow_frame_is_read(env: CaseEnv) -> None:
     for at, byte in enumerate(encode_lookup(7)):
         slow.connection.send_bytes(bytes([byte]), "a byte of a LOOKUP_REQ")
         await slow.connection.drain()
-        await other.value("$sleep", 1.2 if at == 9 else 0.01)
+        await other.sleep(1.2 if at == 9 else 0.01)
     (await slow.connection.receive("LOOKUP_RES", id=7)).expect(found=True)
 
 

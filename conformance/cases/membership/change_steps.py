@@ -127,7 +127,7 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     n4.follow(await n4.requests.receive("APPEND_ENTRIES_REQ"))
     await n4.raft.ping()
     await disconnect(n4)
-    await client.value("$sleep", 0.1)  # let n1 notice the disconnection
+    await client.sleep(0.1)  # let n1 notice the disconnection
     n2.acks_heartbeats = n3.acks_heartbeats = True
     await expect_configuration(scripted, n2, 3, "n1 n2 n3")
     await expect_result(client, id, "refused")

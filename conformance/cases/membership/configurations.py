@@ -103,7 +103,7 @@ async def learner_does_not_campaign(env: CaseEnv) -> None:
     await n3.raft.ping()
     for peer in (n2, n3):
         peer.requests.skip()
-    await (await scripted.client()).value("$sleep", env.scaled(2.5 * LEADER_MS / 1000))
+    await (await scripted.client()).sleep(env.scaled(2.5 * LEADER_MS / 1000))
     for peer in (n2, n3):
         peer.requests.expect_none("PRE_VOTE_REQUEST")
     await scripted.replicate(n2, (2, 1), entries(1, first=3), commit=2)

@@ -108,7 +108,7 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
     client = await scripted.client()
     await commit_put(scripted, client, n2, 2)
     id = client.send_transfer("n3")
-    await client.value("$sleep", 0.05)  # two requests of one client may overtake each other
+    await client.sleep(0.05)  # two requests of one client may overtake each other
     answer = await client.kv("put", "k", value=1)
     if answer["ok"] or not answer["definite"]:
         raise ExpectationFailed(
@@ -144,7 +144,7 @@ async def transfer_waits_for_the_whole_log_to_commit(env: CaseEnv) -> None:
     client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
     n2.acknowledge(await wait_for_entry(scripted, n2, 2))
     client.send_transfer("n2")
-    await client.value("$sleep", 0.05)
+    await client.sleep(0.05)
     await scripted.fence(n2)
     n2.requests.expect_none("TIMEOUT_NOW")
     n3.acknowledge(await wait_for_entry(scripted, n3, 2))
@@ -191,7 +191,7 @@ async def leader_resumes_after_a_failed_transfer(env: CaseEnv) -> None:
             if env.trace.now() > deadline:
                 expected = "$kv put to succeed again after an election timeout (TRANSFER-1)"
                 raise ExpectationFailed(expected, f"{answer}")
-            await client.value("$sleep", 0.05)
+            await client.sleep(0.05)
 
     await commit_put(scripted, client, n2, 2)
     n2.stored = ALL_ENTRIES
@@ -219,7 +219,7 @@ async def membership_change_pauses_during_a_transfer(env: CaseEnv) -> None:
     first.send_change(remove=["n3"])
     await wait_for_entry(scripted, n2, 2)
     second.send_transfer("n2")
-    await second.value("$sleep", 0.05)
+    await second.sleep(0.05)
     acknowledge_all(scripted)
     received = await n2.requests.receive(
         "APPEND_ENTRIES_REQ", "TIMEOUT_NOW", where=is_next_step, that="reaches entry 3"

@@ -17,7 +17,7 @@ from conformance.cases.common.steps import (
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
-from conformance.harness.peer.scripted_cluster import entries
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
@@ -38,24 +38,42 @@ async def leader_finds_the_match_without_hints(env: CaseEnv) -> None:
 
     given: n1 has just become the leader, with the log (2, 2) … (6, 2) and its no-op. n2's log ends at (2,
         2)
-    when: n2 refuses without hints until prev_log_index is 2
-    expect: AppendEntries after (2, 2) with entry 3, after at most one refusal for each entry
+    when: n2 refuses without hints until prev_log_index is 2 or less, and then accepts all requests
+    expect: each refusal lowers prev_log_index, and n2 gets the whole log
     why: hints are optional; without them, such a follower would never catch up
     """
     scripted, n2, _ = await follow_n2(env, entries(2, 2, 2, 2, 2))
-    first_requests = await scripted.make_leader()
-    n2.acks_heartbeats = False
-    received = first_requests["n2"]
-    for _ in range(8):
-        if received["prev_log_index"] <= 2:
-            break
-        n2.answer(received, success=False, match_index=0)
-        received = await next_append_before(n2, received["prev_log_index"])
-    received.expect(prev_log_index=2, prev_log_term=2)
+    received = await _refuse_until_logs_match(scripted, n2)
+    index = received["prev_log_index"]
+    received.expect(prev_log_term=index)  # up to (2, 2), each entry's term equals its index
     n2.acknowledge(received)
     n2.acks_heartbeats = True
-    if not received["entries"]:
-        n2.acknowledge(await wait_for_entry(scripted, n2, 3))
+    while n2.stored < 7:
+        n2.acknowledge(await wait_for_entry(scripted, n2, n2.stored + 1))
+
+
+@case("R-67", "LEADER-5", harm=Harm.LIVENESS)
+async def leader_backs_up_one_entry_at_a_time(env: CaseEnv) -> None:
+    """After refusals without hints, a leader does not go back beyond the last common entry.
+
+    given: n1 has just become the leader, with the log (2, 2) … (6, 2) and its no-op. n2's log ends at (2, 2)
+    when: n2 refuses without hints until prev_log_index is 2 or less
+    expect: AppendEntries after (2, 2)
+    why: a leader that goes back further sends entries that the follower already has
+    """
+    scripted, n2, _ = await follow_n2(env, entries(2, 2, 2, 2, 2))
+    received = await _refuse_until_logs_match(scripted, n2)
+    received.expect(prev_log_index=2, prev_log_term=2)
+
+
+async def _refuse_until_logs_match(scripted: ScriptedCluster, peer: Peer) -> Received:
+    """Elect the node, and return the first request that `peer`, whose log ends at index 2, can accept."""
+    received = (await scripted.make_leader())[peer.node_id]
+    peer.acks_heartbeats = False
+    while received["prev_log_index"] > 2:
+        peer.answer(received, success=False, match_index=0)
+        received = await next_append_before(peer, received["prev_log_index"])
+    return received
 
 
 @case("R-17", "LEADER-5", harm=Harm.LIVENESS)

@@ -119,7 +119,7 @@ async def cursor_before_an_expired_tombstone_expires(env: CaseEnv) -> None:
     while (
         got := await _request_page(client, feed + stamp(1, 2) * 2)
     ).status == "ok" and time.monotonic() < end:
-        await client.value("$sleep", 0.05)
+        await client.sleep(0.05)
     expect_response(got, expired, "a cursor before an expired tombstone")
     await _expect_changes(client, feed + stamp(1, 4) * 2, [("y", "deleted")])
     other = bytes(byte ^ 1 for byte in feed)

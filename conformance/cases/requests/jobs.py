@@ -124,7 +124,7 @@ class _Worker:
         client = self._session.client
         end = time.monotonic() + client.peer.timeout
         while (await _status(client))[0] == 0 and time.monotonic() < end:
-            await client.value("$sleep", 0.01)
+            await client.sleep(0.01)
         attempt = [_revision(job), serial, number, *JOB, TIMEOUT_MS, progress]
         await self.expect([attempt], "take", 1, *self._limits)
 
@@ -159,7 +159,7 @@ async def _dead_letters(client: Client) -> list[Any]:
             case _ if time.monotonic() > end:
                 raise ExpectationFailed("an outbox with no pending messages (JOB-5)", value_text(outbox))
             case _:
-                await client.value("$sleep", 0.01)
+                await client.sleep(0.01)
 
 
 @case("Q-90", "JOB-1", "JOB-3", "JOB-4", capabilities=CAPS)
@@ -294,7 +294,7 @@ async def lost_last_attempt_frees_its_slot(env: CaseEnv) -> None:
     await silent.take(1, 1)
     end = time.monotonic() + GRACE_SECONDS + client.peer.timeout
     while (await _status(client))[0] == 0 and time.monotonic() < end:
-        await client.value("$sleep", 0.25)
+        await client.sleep(0.25)
     await healthy.take(1, 1, job=1)
     await _expect_status(client, 0, 2, 0, None, 2)
     await silent.expect([], "progress", [FIRST_JOB, 1, pack("late")])
@@ -355,7 +355,7 @@ async def attempt_without_heartbeats_is_lost(env: CaseEnv) -> None:
     end = time.monotonic() + GRACE_SECONDS + client.peer.timeout
     while (await _status(client))[0] == 0 and time.monotonic() < end:
         await worker.heartbeat(healthy)
-        await client.value("$sleep", 0.25)
+        await client.sleep(0.25)
     await worker.take(2, 2)
     await _expect_status(client, 0, 2, 0, None, 3)
     await worker.heartbeat(healthy, [FIRST_JOB, 2])

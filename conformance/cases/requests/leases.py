@@ -72,7 +72,7 @@ async def lease_expires_only_after_its_duration(env: CaseEnv) -> None:
     began = time.monotonic()
     token = await expect_token(session, 1, acquire_message(millis=800), above=0)
     await session.expect("failed", session_message(2, ["expire", token, 0], to=LEASE))
-    await client.value("$sleep", 0.4)
+    await client.sleep(0.4)
     sent = time.monotonic()
     if await client.request("renew", LEASE, token) == ok(True):  # on a busy machine it may be too late
         began = sent

@@ -292,7 +292,7 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
     while (
         got := await Session(client, idle).ask(session_message(1, ["add", 1]))
     ) == OUTDATED and time.monotonic() < end:
-        await client.value("$sleep", 0.05)
+        await client.sleep(0.05)
     expect_response(got, EXPIRED, "a duplicate in a session that was not used for 70 minutes")
     await Session(client, recent).expect(ok(6), session_message(2, ["add", 1]))
 

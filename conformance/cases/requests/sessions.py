@@ -147,7 +147,7 @@ async def sessions_are_closed_and_evicted(env: CaseEnv) -> None:
         await closed.close()
     await closed.expect(EXPIRED, session_message(1, ["add", 1]))
     first, second = [await open_session(client) for _ in range(2)]
-    await client.value("$sleep", 0.01)  # the store's clock has a resolution of 1 ms
+    await client.sleep(0.01)  # the store's clock has a resolution of 1 ms
     await open_sessions(client, SESSIONS_MAX - 2)
     await first.expect(ok(1), session_message(1, ["add", 1]))
     await open_session(client)
@@ -258,7 +258,7 @@ async def answers_wait_for_the_commit(env: CaseEnv) -> None:
         await client.connection.ping()
     wanted[client.send_requests("close", (), session=closed.id)[0]] = "ok"
     wanted[closed.send(session_message(1, ["add", 1]))[0]] = EXPIRED
-    await client.value("$sleep", env.scaled(0.1))
+    await client.sleep(env.scaled(0.1))
     await expect_count(client, 0)
     await client.expect_no_response(*wanted)
     acknowledge_all(scripted)

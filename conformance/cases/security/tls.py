@@ -251,7 +251,7 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
         await Session(other, session.id).expect(EXPIRED, add)
         await Session(other, session.id).close()
     first = await open_session(client)
-    await client.value("$sleep", 0.01)  # the store's clock has a resolution of 1 ms
+    await client.sleep(0.01)  # the store's clock has a resolution of 1 ms
     await open_sessions(client, SESSIONS_MAX - 1)
     await first.expect(EXPIRED, add)
     await Session(again, session.id).expect(ok(5), add)

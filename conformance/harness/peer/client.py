@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeGuard
 
@@ -73,6 +74,15 @@ class Client:
                 f"a reply from {actor} to {value!r}", f"{received['code']}: {received.get('text')}"
             )
         return received.get("value")
+
+    async def sleep(self, seconds: float) -> None:
+        """Let at least `seconds` pass for the node, after it has read all that this client has sent.
+
+        Unlike `asyncio.sleep`, this also waits for a node that a busy machine has not scheduled.
+        """
+        await self.connection.ping()
+        await asyncio.sleep(seconds)
+        await self.connection.ping()
 
     def send_requests(
         self, kind: str, *items: Sequence[object], session: bytes = b"", first_open: int = 0
