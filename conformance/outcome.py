@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -39,10 +39,24 @@ class State(StrEnum):
         """Whether a case that ends in this state keeps its artifacts even without `--keep`."""
         return self in _REMARKABLE
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether the node failed the case, even if the baseline or the case's level excuses that."""
+        return self in (State.FAIL, State.NONSTRICT, State.XFAIL)
+
 
 _REMARKABLE: Final = (
     State.FAIL, State.NONSTRICT, State.XFAIL, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR,
 )  # fmt: skip
+_WORST_FIRST: Final = (
+    State.HARNESS_ERROR, State.FAIL, State.XPASS, State.INCONCLUSIVE, State.NONSTRICT, State.XFAIL,
+    State.INCOMPLETE, State.UNSUPPORTED, State.PASS, State.SKIP,
+)  # fmt: skip
+
+
+def worst(states: Collection[str]) -> State:
+    """Return the most severe of the states in which the repetitions of a case ended."""
+    return next(state for state in _WORST_FIRST if state in states)
 
 
 _ALIKE_MIN: Final = 40

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 
 def counted(count: int, noun: str) -> str:
     """Format a count with its noun, as in "1 case" or "2 cases"."""
     return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def abridged(ids: Sequence[str], most: int = 6) -> str:
+    """List at most `most` ids and count the others, as in "E-01 E-02 and 3 more"."""
+    listed = " ".join(ids[:most])
+    if len(ids) > most:
+        listed += f" and {len(ids) - most} more"
+    return listed
 
 
 def printable(text: str) -> str:

@@ -9,8 +9,9 @@ from textwrap import wrap
 from typing import Any, NamedTuple
 
 from conformance.case import GROUPS
-from conformance.outcome import State
-from conformance.report.html import render, worst
+from conformance.outcome import State, worst
+from conformance.report.html import render
+from conformance.report.results import scope_name, verdict_label
 from conformance.report.text import WIDTH
 from conformance.strings import printable
 
@@ -50,11 +51,9 @@ def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -
         width: The number of columns to fit, by wrapping the titles. Many runs may need more.
     """
     names = [printable(name) for name in _names(runs)]
-    verdicts = [str(run["verdict"]) for run in runs]
-    cell_widths = [
-        max(len(State.HARNESS_ERROR), len(name), len(verdict)) + 2
-        for name, verdict in zip(names, verdicts, strict=True)
-    ]
+    verdicts = _verdicts(runs)
+    columns = zip(names, *verdicts.values(), strict=True)
+    cell_widths = [max(len(State.HARNESS_ERROR), *map(len, column)) + 2 for column in columns]
     indent = " " * 9
     left_width = max(width - sum(cell_widths), len(indent) + _TITLE_WIDTH_MIN)
 
@@ -70,7 +69,7 @@ def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -
                 label = f"  {row.id:<6} "
                 first, *rest = wrap(row.title, left_width, initial_indent=label, subsequent_indent=indent)
                 lines += [line(first, row.states), *rest]
-    lines.append(line("all", verdicts))
+    lines += ["", *(line(name, cells) for name, cells in verdicts.items())]
     if len({run["impl"] for run in runs}) < len(runs):
         lines += ["", *(f"{name}: {shlex.join(run['command'])}" for name, run in zip(names, runs, strict=True))]
     return printable("\n".join(lines))
@@ -78,7 +77,17 @@ def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -
 
 def page(runs: Sequence[Json]) -> str:
     """Render an HTML page that compares several runs, given the contents of their `results.json`."""
-    return render("compare.html", runs=runs, names=_names(runs), groups=_groups(runs))
+    return render("compare.html", runs=runs, names=_names(runs), verdicts=_verdicts(runs), groups=_groups(runs))
+
+
+def _verdicts(runs: Sequence[Json]) -> dict[str, list[str]]:
+    """Return the rows that summarize the runs, by heading. A cell is empty if a run lacks that property."""
+    rows = {"level or profile": [scope_name(run) for run in runs]}
+    properties = [{each["name"]: verdict_label(each) for each in run["safety"]} for run in runs]
+    for name in dict.fromkeys(name for column in properties for name in column):
+        rows[name] = [column.get(name, "") for column in properties]
+    rows["verdict"] = [verdict_label(run) for run in runs]
+    return rows
 
 
 def _groups(runs: Sequence[Json]) -> list[_Group]:
@@ -91,8 +100,8 @@ def _groups(runs: Sequence[Json]) -> list[_Group]:
 
 
 def _passed(column: Mapping[str, str], ids: Sequence[str]) -> str:
-    """Count the given cases that passed in one run, as in "3 of 4". Return "" if none of them ran."""
-    states = [column[id] for id in ids if id in column]
+    """Count the given cases that passed in one run, as in "3 of 4". Return "" if none of them applied."""
+    states = [column[id] for id in ids if column.get(id, State.SKIP) != State.SKIP]
     return f"{states.count(State.PASS)} of {len(states)}" if states else ""
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import xml.etree.ElementTree as ET
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from conformance.case import Case
 from conformance.report.page import page
-from conformance.report.results import badge, results
+from conformance.report.results import badge, results, scope_name, verdict_label
 from conformance.report.text import nearby
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
@@ -26,7 +27,7 @@ def forget_reports(out: Path) -> None:
 def write_reports(
     settings: Settings, run: Run, status: Exit, cases: Mapping[str, Case], selected: int
 ) -> list[str]:
-    """Write the HTML report, the JSON results and the badge to the output directory.
+    """Write the HTML report, the JSON results and the badge, and add the verdicts to the JUnit report.
 
     Returns:
         One line for the console per report file, with its kind and path.
@@ -40,4 +41,20 @@ def write_reports(
     }
     for name, text in texts.items():
         (out / name).write_text(text, encoding="utf-8", errors="backslashreplace")
+    _add_verdicts_to_junit(out / NAMES["junit"], found)
     return [f"{word:<8} {nearby(out / name)}" for word, name in NAMES.items()]
+
+
+def _add_verdicts_to_junit(path: Path, found: Mapping[str, Any]) -> None:
+    """Record the verdicts as properties of the test suite, whose cases alone do not show a partial run."""
+    try:
+        tree = ET.parse(path)
+    except (FileNotFoundError, ET.ParseError):
+        return  # The run was interrupted before pytest had written the report.
+    values = {"scope": scope_name(found), "verdict": verdict_label(found)}
+    values |= {each["name"]: verdict_label(each) for each in found["safety"]}
+    properties = ET.Element("properties")
+    for name, value in values.items():
+        ET.SubElement(properties, "property", name=name, value=value)
+    tree.getroot()[0].insert(0, properties)
+    tree.write(path, encoding="utf-8", xml_declaration=True)

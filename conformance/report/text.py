@@ -25,6 +25,7 @@ _WIDTH_MIN: Final = 60
 _INDENT: Final = 9
 _STEP_MARKER: Final = re.compile(r" *(\d+\.|→) ")
 """The number or the arrow that begins a line of a library's schedule."""
+NOT_APPLICABLE: Final = "not applicable"
 STORE_PASS: Final = (
     "A pass means that the histories observed in these runs were linearizable. It does not prove "
     "that the store follows every rule of Raft, or that it is safe under other faults."
@@ -105,6 +106,15 @@ def group_setup_failures(outcomes: Iterable[Outcome]) -> list[list[Outcome]]:
         if is_setup_failure(outcome):
             groups.setdefault((outcome.setup_step, *outcome.rules), []).append(outcome)
     return [*groups.values()]
+
+
+def group_by_reason(outcomes: Iterable[Outcome]) -> dict[tuple[State, str], list[str]]:
+    """Return the sorted ids of the SKIP, UNSUPPORTED and INCOMPLETE cases, by their state and reason."""
+    groups: dict[tuple[State, str], set[str]] = {}
+    for outcome in outcomes:
+        if outcome.state in (State.SKIP, State.UNSUPPORTED, State.INCOMPLETE):
+            groups.setdefault((outcome.state, outcome.reason), set()).add(outcome.case)
+    return {key: sorted(groups[key]) for key in sorted(groups)}
 
 
 def is_setup_failure(outcome: Outcome) -> bool:

@@ -15,14 +15,14 @@ from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Outcome, State
 from conformance.report.deviations import STRICTER_CASES, STRICTER_RULES
 from conformance.report.results import results
-from conformance.report.safety import NOT_TESTED, PROPERTIES, assess, find_deviations
+from conformance.report.safety import PROPERTIES, find_deviations
 from conformance.run_result import Exit, Run
 from conformance.suite.runner import run_case
 from conformance.trace.invariants import INVARIANTS
 from conformance.wire.message import encode, message
 from tests.conformance.nodes import ignore_lag, play, settings_for
 from tests.conformance.script import Script
-from tests.conformance.test_summary import ended, reports
+from tests.conformance.test_summary import ended, findings, reports
 from tests.conformance.traces import formed
 from tests.support import ROOT
 
@@ -43,12 +43,6 @@ CASES_THAT_ETCD_FAILS = [
     "E-49",
     "R-38",
 ]
-
-
-def verdicts(outcome: Outcome) -> dict[str, str]:
-    """Return the result, such as "FAIL", of each Raft safety property that `outcome` tested, by name."""
-    found = assess(load(), [outcome])
-    return {each.subject.name: each.verdict for each in found if each.verdict != NOT_TESTED}
 
 
 def deviating_rules(outcome: Outcome) -> list[str]:
@@ -77,13 +71,13 @@ def test_stricter_rules_come_from_casty_and_belong_to_no_property() -> None:
 @pytest.mark.parametrize("case", CASES_THAT_ETCD_FAILS)
 def test_case_that_a_correct_raft_library_fails_breaks_no_property(case: str) -> None:
     outcome = ended(case, candidates=[*load()[case].rules], end=1, invariants=[*INVARIANTS])
-    assert verdicts(outcome) == {}
+    assert findings(outcome) == {}
     assert deviating_rules(outcome) == [*load()[case].rules]
 
 
 def test_stricter_case_that_fails_during_setup_is_not_excused() -> None:
     outcome = ended("R-11", invariants=["W1"], setup_step=setup.ELECTION.name)
-    assert verdicts(outcome) == {"election safety": "FAIL"}
+    assert findings(outcome) == {"election safety": "FAIL"}
     assert find_deviations([outcome]) == []
 
 
@@ -108,12 +102,12 @@ def test_heartbeat_that_announces_a_lower_commit_index_is_a_deviation(tmp_path: 
     script.append("n1", "n3", 1, (1, 1), [], commit=2)
     script.append("n1", "n3", 1, (1, 1), [], commit=1)
     outcome = judge(script, tmp_path)
-    assert verdicts(outcome) == {}
+    assert findings(outcome) == {}
     assert deviating_rules(outcome) == ["COMMIT-10"]
 
     script.append("n1", "n3", 1, (2, 1), [1], commit=3)
     outcome = judge(script, tmp_path)
-    assert verdicts(outcome) == {"state machine safety": "FAIL"}
+    assert findings(outcome) == {"state machine safety": "FAIL"}
     assert deviating_rules(outcome) == []
 
 
@@ -125,7 +119,7 @@ def test_early_commit_is_a_deviation_only_after_an_impossible_acknowledgment(
     script.ack(script.append("n1", "n2", 1, (1, 1), [1], commit=1), match=match)
     script.append("n1", "n2", 1, (2, 1), [1], commit=2)
     outcome = judge(script, tmp_path)
-    assert verdicts(outcome) == ({} if is_deviation else {"state machine safety": "FAIL"})
+    assert findings(outcome) == ({} if is_deviation else {"state machine safety": "FAIL"})
     assert deviating_rules(outcome) == (["COMMIT-1"] if is_deviation else [])
 
 
@@ -137,7 +131,7 @@ def test_counting_a_non_members_acknowledgment_is_unsafe(tmp_path: Path) -> None
     script.nodes["n4"] = stranger
     script.ack(script.append("n1", "n4", 1, (1, 1), [], commit=1), match=2)
     script.append("n1", "n2", 1, (1, 1), [1], commit=2)
-    assert verdicts(judge(script, tmp_path)) == {"state machine safety": "FAIL"}
+    assert findings(judge(script, tmp_path)) == {"state machine safety": "FAIL"}
 
 
 @pytest.mark.parametrize(
@@ -162,7 +156,7 @@ def test_only_accepting_too_much_is_proof_of_unsafety(
     async def run(env: CaseEnv) -> None:
         raise ExpectationFailed("one", "other", frame=frame, end=1, rules=(rule,), is_safety_violation=True)
 
-    assert verdicts(play(run, tmp_path)) == expected
+    assert findings(play(run, tmp_path)) == expected
 
 
 def test_timeout_is_no_proof_of_unsafety(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +165,7 @@ def test_timeout_is_no_proof_of_unsafety(tmp_path: Path, monkeypatch: pytest.Mon
     async def run(env: CaseEnv) -> None:
         raise ExpectationFailed("a commit", "nothing", seconds=1, rules=("COMMIT-1",))
 
-    assert verdicts(play(run, tmp_path)) == {"state machine safety": "INCONCLUSIVE"}
+    assert findings(play(run, tmp_path)) == {"state machine safety": "INCONCLUSIVE"}
 
 
 @pytest.mark.extended
@@ -191,5 +185,5 @@ def test_voter_that_follows_figure_2_only_deviates(tmp_path: Path, monkeypatch: 
     settings = settings_for(command, tmp_path / "out", caps=frozenset({"prevote", "checkquorum"}), scale=3)
     outcome = run_case(load()["E-36"], settings)
     assert outcome.state is State.FAIL
-    assert verdicts(outcome) == {}
+    assert findings(outcome) == {}
     assert deviating_rules(outcome) == ["VOTE-5"]

@@ -111,6 +111,6 @@ def test_no_report_of_an_inconclusive_run_says_that_it_conforms(tmp_path: Path) 
     assert ended.status == 2 and "have no result: INCONCLUSIVE V-02" in ended.out, ended
     reports = [(tmp_path / name).read_text() for name in ("report.html", "results.json")]
     assert not any("conforms" in text.lower() for text in (ended.out, ended.err, *reports))
-    assert json.loads((tmp_path / "badge.json").read_text())["message"].endswith("inconclusive")
+    assert json.loads((tmp_path / "badge.json").read_text())["message"].startswith("inconclusive")
     [failure] = ET.parse(tmp_path / "junit.xml").iter("failure")
     assert "rounds had a winner" in (failure.text or "")

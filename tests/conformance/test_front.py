@@ -16,6 +16,7 @@ from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, HarnessError, Incomplete, Inconclusive, Outcome, Skip, State
+from conformance.report.coverage import Coverage
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
 from conformance.suite.run import lock_output, verdict
@@ -37,6 +38,7 @@ FULL = Settings(
     preload=("asyncio", "theirs.raft"),
     selection=("E-*", "--layer", "disk"),
 )
+NO_CASES = Coverage([], {})
 
 
 def outcomes(*states: State) -> list[Outcome]:
@@ -90,8 +92,23 @@ def test_skipped_case_is_reported_unless_expected(state: State) -> None:
     assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-02"}) is Exit.CONFORMS
     assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-01"}) is Exit.INCONCLUSIVE
     assert [each.case for each in run.unexpected_skips({"E-01"})] == ["E-02"]
-    told = verdict("node", run, Exit.INCONCLUSIVE)
+    told = verdict("node", run, Exit.INCONCLUSIVE, NO_CASES, "the level core")
     assert told == f"no failure was found, but some cases have no result: {state} E-02"
+
+
+def test_a_case_that_cannot_observe_the_node_makes_the_level_raft_inconclusive() -> None:
+    run = Run(outcomes(State.PASS, State.SKIP, State.UNSUPPORTED))
+    assert run.status(3, strict=False, level=Level.CORE) is Exit.CONFORMS
+    assert run.status(3, strict=False, level=Level.RAFT) is Exit.INCONCLUSIVE
+    assert run.status(3, strict=False, level=Level.RAFT, expected_skips={"E-03"}) is Exit.CONFORMS
+
+
+def test_verdict_says_whether_the_level_passed_in_full() -> None:
+    run = Run(outcomes(State.PASS))
+    whole = verdict("x/1", run, Exit.CONFORMS, Coverage(["E-01", "E-02"], {}), "the level raft")
+    assert whole == "x/1 conforms to the level raft: all 2 cases passed"
+    part = verdict("x/1", run, Exit.CONFORMS, Coverage(["E-01"], {"E-02": "not run"}), "the level raft")
+    assert part == "the result of x/1 for the level raft is partial (1 of 2): 1 not run"
 
 
 @pytest.mark.parametrize(("partial", "status"), [(True, Exit.CONFORMS), (False, Exit.INCONCLUSIVE)])
@@ -110,14 +127,21 @@ def test_suite_errors_and_interrupts_take_precedence_over_case_results() -> None
 
 def test_verdict_lists_the_cases_that_decided_it() -> None:
     run = Run(outcomes(State.PASS, State.FAIL, State.XPASS))
-    assert verdict("x/1", run, Exit.FAILED) == "x/1 does not conform: FAIL E-02, XPASS E-03"
+    assert (
+        verdict("x/1", run, Exit.FAILED, NO_CASES, "the level core")
+        == "x/1 does not conform: FAIL E-02, XPASS E-03"
+    )
     better = Run(outcomes(State.PASS, State.XPASS, State.XFAIL))
-    assert verdict("x/1", better, Exit.FAILED).startswith("x/1 does better than the baseline")
+    assert verdict("x/1", better, Exit.FAILED, NO_CASES, "the level core").startswith(
+        "x/1 does better than the baseline"
+    )
     many = Run(outcomes(*[State.FAIL] * 12))
-    assert verdict("x/1", many, Exit.FAILED).endswith("E-09 E-10 and 2 more")
+    assert verdict("x/1", many, Exit.FAILED, NO_CASES, "the level core").endswith("E-09 E-10 and 2 more")
     undecided = Run(outcomes(State.INCONCLUSIVE))
-    assert verdict("x/1", undecided, Exit.INCONCLUSIVE).endswith("INCONCLUSIVE E-01")
-    assert "no result about the node" in verdict("x/1", undecided, Exit.INTERRUPTED)
+    assert verdict("x/1", undecided, Exit.INCONCLUSIVE, NO_CASES, "the level core").endswith(
+        "INCONCLUSIVE E-01"
+    )
+    assert "no result about the node" in verdict("x/1", undecided, Exit.INTERRUPTED, NO_CASES, "the level core")
 
 
 @pytest.mark.parametrize(

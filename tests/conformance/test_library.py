@@ -45,6 +45,7 @@ from conformance.outcome import Outcome, State
 from conformance.report import console
 from conformance.suite.runner import run_case
 from tests.conformance.nodes import RunResult, conformance_run, settings_for, suite, until
+from tests.conformance.test_summary import reports
 
 pytestmark = pytest.mark.processes
 
@@ -306,26 +307,28 @@ def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
     ("outcome", "verdict"),
     [
         (Outcome("B-04", State.PASS, 0.0, "1"), "not tested"),
-        (Outcome("B-04", State.PASS, 0.0, "1", answered_reads=1), "PASS"),
+        (Outcome("B-04", State.PASS, 0.0, "1", answered_reads=1), "partial (1 of 2)"),
         (Outcome("B-04", State.FAIL, 0.0, "1", rules=["LIBRARY-8"]), "FAIL"),
     ],
 )
-def test_summary_passes_reads_only_if_the_library_answered_some(outcome: Outcome, verdict: str) -> None:
+def test_summary_passes_reads_only_if_the_library_answered_some(
+    outcome: Outcome, verdict: str, tmp_path: Path
+) -> None:
     """[LIBRARY-8] The summary shows linearizable reads as "not tested" if the library answered no read."""
-    output = io.StringIO()
-    console.Console(load(), 1, verbose=False, stream=output).end([outcome], 0.0, "", [])
-    assert f"linearizable reads    {verdict}" in output.getvalue()
+    output, _ = reports(tmp_path, outcome, Outcome("B-05", State.PASS, 0.0, "1"))
+    assert f"linearizable reads    {verdict}" in output
 
 
-def test_summary_counts_the_trials_for_which_the_other_properties_held() -> None:
+def test_summary_counts_the_trials_for_which_the_other_properties_held(tmp_path: Path) -> None:
     outcomes = [
         Outcome("B-01", State.FAIL, 0.0, "1", rules=[properties.PERSISTENCE.rule], safe_trials=36),
         Outcome("B-02", State.FAIL, 0.0, "1", rules=[properties.LIVENESS.rule], safe_trials=4),
     ]
-    output = io.StringIO()
-    console.Console(load(), 2, verbose=False, stream=output).end(outcomes, 0.0, "", [])
-    assert "log matching          held for 40 trials" in output.getvalue()
-    assert "persistence           FAIL" in output.getvalue()
+    output, _ = reports(tmp_path, *outcomes)
+    assert "log matching partial (0 of 5) 3 not run, 2 FAIL (B-01 B-02); held for 40 trials" in " ".join(
+        output.split()
+    )
+    assert "persistence           FAIL" in output
 
 
 @pytest.mark.slow

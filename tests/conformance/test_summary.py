@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,30 +17,54 @@ from conformance._rules import RULES
 from conformance.cases import load
 from conformance.harness import setup
 from conformance.harness.env import CaseEnv
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, Outcome, SetupStep, State
+from conformance.report.compare import table
 from conformance.report.console import Console
 from conformance.report.page import page
-from conformance.report.results import results
-from conformance.report.safety import NOT_TESTED, PROPERTIES, assess
+from conformance.report.results import badge, coverage_in, read_results, results
+from conformance.report.safety import PROPERTIES
 from conformance.run_result import Exit, Run
+from conformance.suite.selection import select
 from conformance.trace.invariants import INVARIANTS
 from conformance.trace.record import Marked
 from tests.conformance.nodes import ignore_lag, play, settings_for
 from tests.conformance.pages import Outline
+
+SHOULD_CASE = next(id for id, case in load().items() if case.level is Level.STRICT and not case.capabilities)
 
 
 def ended(id: str, state: State = State.FAIL, **fields: Any) -> Outcome:
     return Outcome(id, state, 0.1, "5eed", **fields)
 
 
-def reports(folder: Path, *outcomes: Outcome) -> tuple[str, str]:
+def graded(outcomes: Sequence[Outcome], status: Exit = Exit.CONFORMS, **settings: Any) -> dict[str, Any]:
+    """Return the contents of `results.json` for a run with these outcomes and settings."""
+    return results(settings_for(["node"], Path(), **settings), Run([*outcomes]), status, load(), len(outcomes))
+
+
+def findings(outcome: Outcome) -> dict[str, str]:
+    """Return the verdicts FAIL and INCONCLUSIVE that `outcome` gives, by the name of the safety property."""
+    verdicts = {each["name"]: each["verdict"] for each in graded([outcome])["safety"]}
+    return {name: verdict for name, verdict in verdicts.items() if verdict in (State.FAIL, State.INCONCLUSIVE)}
+
+
+def all_passed(profile: str = "protocol", level: Level = Level.STRICT, **states: State) -> list[Outcome]:
+    """Return an outcome for each case of a level. It is PASS, unless `states` has another, as in `E_06=...`."""
+    cases = select(load().values(), level=level, profile=profile)
+    return [
+        ended(case.id, states.get(case.id.replace("-", "_"), State.PASS), answered_reads=1) for case in cases
+    ]
+
+
+def reports(folder: Path, *outcomes: Outcome, status: Exit = Exit.FAILED, **settings: Any) -> tuple[str, str]:
     """Return the console output and the HTML report for these outcomes."""
     stream = io.StringIO()
     console = Console(load(), len(outcomes), verbose=False, stream=stream)
     for outcome in outcomes:
         console.show(outcome)
-    console.end(outcomes, 1.0, "the verdict", [])
-    found = results(settings_for(["node"], folder), Run([*outcomes]), Exit.FAILED, load(), len(outcomes))
+    found = graded(outcomes, status, **settings)
+    console.end(outcomes, coverage_in(found), 1.0, "the verdict", [])
     html = page(found, folder)
     outline = Outline(html)
     assert all(reference[1:] in outline.ids for reference in outline.references)
@@ -56,13 +82,8 @@ def test_properties_and_steps_cite_existing_rules() -> None:
 @pytest.mark.parametrize(
     ("outcome", "verdicts"),
     [
-        (ended("E-06", State.PASS), {"election restriction": "PASS"}),
-        (ended("E-01", State.PASS), {}),  # it cites VOTE-3, but only tests liveness
-        (ended("E-06", State.SKIP), {}),
-        (ended("P-06", State.INCOMPLETE), {"persistence": "incomplete"}),
-        (ended("P-06", State.HARNESS_ERROR), {"persistence": "incomplete"}),
-        (ended("E-26", State.INCOMPLETE), {}),
-        (ended("Z-02", State.INCOMPLETE), {"state machine safety": "incomplete", "persistence": "incomplete"}),
+        (ended(SHOULD_CASE, State.NONSTRICT, candidates=["ELECT-5", "VOTE-3"], end=1), {}),
+        (ended(SHOULD_CASE, State.NONSTRICT, rules=["VOTE-3"]), {"election restriction": "FAIL"}),
         (ended("E-06", State.INCONCLUSIVE, rules=["VOTE-3"]), {}),
         (ended("E-06", rules=["LAUNCH-4"]), {}),
         (ended("E-06", State.XFAIL, rules=["VOTE-3"]), {"election restriction": "FAIL"}),
@@ -79,29 +100,134 @@ def test_properties_and_steps_cite_existing_rules() -> None:
     ],
 )
 def test_a_property_gets_only_the_verdict_that_was_proven(outcome: Outcome, verdicts: dict[str, str]) -> None:
-    found = assess(load(), [outcome])
-    assert {each.subject.name: each.verdict for each in found if each.verdict != NOT_TESTED} == verdicts
+    assert findings(outcome) == verdicts
+
+
+@pytest.mark.parametrize(
+    ("profile", "level", "name"),
+    [
+        *(("protocol", level, level.value) for level in Level),
+        ("store", Level.STRICT, "store"),
+        ("library", Level.STRICT, "library"),
+    ],
+)
+def test_only_a_run_of_all_cases_is_green(profile: str, level: Level, name: str) -> None:
+    outcomes = all_passed(profile, level)
+    whole = graded(outcomes, level=level)
+    required = whole["required"]
+    assert whole["verdict"] == "conforms"
+    assert {each["verdict"] for each in whole["safety"]} <= {"PASS"}
+    assert badge(whole)["label"] == f"casty conformance: {name}"
+    assert (badge(whole)["message"], badge(whole)["color"]) == (f"{required} of {required}", "brightgreen")
+
+    part = graded([each for each in outcomes if each.case != whole["passed"][0]], level=level)
+    assert (part["verdict"], part["missing"]) == ("partial", {whole["passed"][0]: "not run"})
+    assert (badge(part)["message"], badge(part)["color"]) == (
+        f"partial ({required - 1} of {required})",
+        "yellow",
+    )
+
+
+@pytest.mark.parametrize(
+    ("profile", "settings", "is_shortened"),
+    [
+        ("protocol", {"model_seconds": 59}, True),
+        ("protocol", {"model_seconds": 600}, False),
+        ("protocol", {"model_plan": "{}"}, True),
+        ("library", {"trials": 749}, True),
+        ("library", {"trials": 750}, False),
+        ("library", {"model_plan": "{}"}, True),
+        ("store", {"mixed_seconds": 59}, True),
+        ("store", {"mixed_schedule": "kill n1"}, True),
+    ],
+)
+def test_a_shortened_search_is_partial(profile: str, settings: dict[str, Any], is_shortened: bool) -> None:
+    found = graded(all_passed(profile), **settings)
+    assert set(found["missing"].values()) == ({"shortened"} if is_shortened else set())
+    assert found["verdict"] == ("partial" if is_shortened else "conforms")
+    assert {each["verdict"] for each in found["safety"]} <= {"partial" if is_shortened else "PASS"}
+
+
+@pytest.mark.parametrize(
+    "state", [State.UNSUPPORTED, State.INCOMPLETE, State.INCONCLUSIVE, State.HARNESS_ERROR, State.XFAIL]
+)
+def test_a_case_that_did_not_pass_leaves_its_property_partial(state: State, tmp_path: Path) -> None:
+    outcomes = [*all_passed(), ended("P-06", state, repeat=1)]
+    found = graded(outcomes)
+    assert [each["verdict"] for each in found["safety"]] == [*["PASS"] * 4, "partial"]
+    assert badge(found)["color"] == "yellow"
+    required = found["safety"][-1]["required"]
+    for report in reports(tmp_path, *outcomes):
+        assert f"partial ({required - 1} of {required})" in report
+        assert f"1 {state} (P-06)" in report
+
+
+def test_cases_that_do_not_apply_are_listed_and_not_counted(tmp_path: Path) -> None:
+    outcomes = all_passed(level=Level.CORE, E_26=State.SKIP, E_52=State.SKIP)
+    found = graded(outcomes, level=Level.CORE)
+    assert found["verdict"] == "conforms"
+    assert found["required"] == graded(all_passed(level=Level.CORE), level=Level.CORE)["required"] - 2
+    console, html = reports(tmp_path, *outcomes, status=Exit.CONFORMS, level=Level.CORE)
+    assert "not applicable (E-26 E-52)" in console
+    assert re.search(r'>not applicable<.*<a href="#E-26">E-26</a> <a href="#E-52">', html, re.DOTALL)
+
+
+@pytest.mark.parametrize(
+    ("id", "settings", "is_required"),
+    [
+        ("C-32", {"caps": load()["C-32"].capabilities}, False),
+        ("C-32", {"caps": load()["C-32"].capabilities, "reference": ("other",)}, True),
+        ("C-32", {"reference": ("other",)}, False),
+        ("E-27", {"level": Level.RAFT}, False),
+        ("E-27", {"level": Level.CORE}, True),
+    ],
+)
+def test_a_case_is_required_if_its_needs_are_met(id: str, settings: dict[str, Any], is_required: bool) -> None:
+    assert (id in graded([ended("E-01", State.PASS)], **settings)["missing"]) is is_required
+
+
+def test_a_broken_should_rule_makes_the_run_partial_but_no_property() -> None:
+    found = graded([*all_passed(), ended(SHOULD_CASE, State.NONSTRICT, candidates=["VOTE-3"], repeat=1)])
+    assert (found["verdict"], found["missing"]) == ("partial", {SHOULD_CASE: "NONSTRICT"})
+    assert {each["verdict"] for each in found["safety"]} == {"PASS"}
+
+
+@pytest.mark.parametrize(("state", "verdict"), [(State.PASS, "conforms"), (State.XFAIL, "partial")])
+def test_a_nightly_case_counts_only_if_it_fails(state: State, verdict: str) -> None:
+    nightly = next(case.id for case in load().values() if "nightly" in case.tags)
+    found = graded([*all_passed(), ended(nightly, state)])
+    assert (found["verdict"], found["passed"]) == (verdict, graded(all_passed())["passed"])
+
+
+def test_results_of_an_earlier_suite_are_graded_again(tmp_path: Path) -> None:
+    new = graded([ended("E-06", State.PASS)], level=Level.CORE, selection=("E-06", "--level", "core"))
+    old = {name: new[name] for name in new.keys() - {"profile", "level", "required", "passed", "missing"}}
+    old |= {"verdict": "conforms", "safety": [{"name": "election restriction", "verdict": "PASS"}]}
+    (tmp_path / "results.json").write_text(json.dumps(old))
+    assert read_results(tmp_path) == new
+    assert re.search(r"election restriction +partial \(1 of \d+\)", table([read_results(tmp_path)]))
 
 
 def test_the_summary_leads_with_the_properties_and_counts_each_case_once(tmp_path: Path) -> None:
-    repeated = ended("E-06", rules=["VOTE-3"], repeat=1)
-    console, html = reports(tmp_path, *(ended(id, State.PASS) for id in ("E-02", "E-06", "P-35")), repeated)
-    assert console.split("\n\n")[1].splitlines() == [
-        "Raft safety properties",
-        "  election safety       PASS          1 case",
-        "  election restriction  FAIL          2 cases, broken in E-06",
-        "  log matching          not tested",
-        "  state machine safety  not tested",
-        "  persistence           not tested",
+    outcomes = [ended(id, State.PASS) for id in ("E-01", "E-02", "E-02", "E-06", "P-35")]
+    console, html = reports(tmp_path, *outcomes, ended("E-06", rules=["VOTE-3"], repeat=1))
+    required = graded(outcomes)["safety"][0]["required"]
+    assert [re.split("  +", line.strip()) for line in console.split("\n\n")[1].splitlines()] == [
+        ["Raft safety properties"],
+        ["election safety", f"partial (1 of {required})", f"{required - 1} not run"],
+        ["election restriction", "FAIL", "broken in E-06"],
+        ["log matching", "not tested"],
+        ["state machine safety", "not tested"],
+        ["persistence", "not tested"],
     ]
-    assert html.index('2 cases, broken in <a href="#E-06">') < html.index("All cases")
+    assert html.index('broken in <a href="#E-06">') < html.index("All cases")
     assert html.count("not tested") == 3
 
 
 @pytest.mark.parametrize(
     ("other", "verdict"),
     [
-        (ended("P-03", State.PASS), "incomplete"),
+        (ended("P-03", State.PASS), "partial"),
         (ended("P-03", candidates=["PERSIST-1"]), "INCONCLUSIVE"),
         (ended("P-03", rules=["PERSIST-1"]), "FAIL"),
     ],
@@ -111,7 +237,7 @@ def test_an_incomplete_case_outweighs_a_pass_but_not_a_failure(
 ) -> None:
     console, html = reports(tmp_path, other, ended("P-06", State.INCOMPLETE, reason="strace is not installed"))
     assert re.search(rf"persistence +{verdict} ", console)
-    assert re.search(rf'Figure 2\)\.</small>\s*</th>\s*<td><span class="pill \w+">{verdict}<', html)
+    assert re.search(rf'Figure 2\)\.</small>\s*</th>\s*<td><span class="pill \w+">{verdict}', html)
     assert '<td>strace is not installed</td><td><a href="#P-06">' in html
 
 
