@@ -9,6 +9,7 @@ from enum import StrEnum
 from time import monotonic
 from typing import Any, Final
 
+from conformance.levels import Level
 from conformance.wire.frame import Frame
 
 
@@ -234,6 +235,20 @@ class Outcome:
     """The number of trials of a `library` case that broke no safety property."""
     answered_reads: int = 0
     """The number of reads that the library answered in a `library` case."""
+    level: Level = Level.STRICT
+    """The level of the run, which determines the rules that a report of this outcome may cite."""
+
+    def withdraw_failure(self, reason: str) -> None:
+        """Make the outcome INCONCLUSIVE and blame no rule. What happened is appended to `reason`."""
+        result = self.reason or f"expected {self.expected}, got {self.got}"
+        self.state = State.INCONCLUSIVE
+        self.reason = f"{reason}; {result}"
+        self.expected = ""
+        self.got = ""
+        self.rules = []
+        self.candidates = []
+        self.unproven = []
+        self.deviations = {}
 
     @property
     def has_run(self) -> bool:
@@ -242,11 +257,13 @@ class Outcome:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as JSON values, for `results.json` and for reports from workers."""
-        return {name: getattr(self, name) for name in self.__slots__} | {"state": self.state.value}
+        plain = {"state": self.state.value, "level": self.level.value}
+        return {name: getattr(self, name) for name in self.__slots__} | plain
 
     @classmethod
     def from_dict(cls, fields: dict[str, Any]) -> Outcome:
         """Create an outcome from the output of `as_dict`, ignoring unknown keys."""
         known = {name: value for name, value in fields.items() if name in cls.__slots__}
         given: dict[str, Any] = {**known, "state": State(fields["state"])}
+        given["level"] = Level(fields.get("level", Level.STRICT))
         return cls(**given)

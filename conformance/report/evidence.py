@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from conformance import artifacts
+from conformance.citations import citing_only, quoted_rules
 from conformance.harness.node.process import stderr_excerpt
 from conformance.library.diagram import DIAGRAM_FILE
 from conformance.outcome import Outcome, State
@@ -142,7 +143,7 @@ def _record_rows(records: Sequence[Record], outcome: Outcome) -> list[RecordRow]
                 numbers.get(index),
                 record.time,
                 direction,
-                description,
+                citing_only(quoted_rules(outcome.level), description),
                 is_traffic=isinstance(record, Sent | Raw),
                 is_offending=index == outcome.record,
             )

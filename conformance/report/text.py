@@ -16,6 +16,7 @@ from typing import Final, TextIO
 
 from conformance._rules import RULES, Rule
 from conformance.case import Case, Layer
+from conformance.citations import quoted_case, quoted_rules
 from conformance.outcome import Outcome, State
 from conformance.strings import printable
 
@@ -96,6 +97,7 @@ def failure(case: Case, outcome: Outcome, width: int = WIDTH) -> str:
     """Format a failed case for the console, with its rules, evidence and replay command."""
     if outcome.setup_step:
         return setup_failure([outcome], width)
+    case = quoted_case(case, outcome.level)
     return "\n".join([_head(case, outcome, width), *_body(case, outcome, width)])
 
 
@@ -162,7 +164,7 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
         yield _paragraph("why", case.why, width)
         if case.hint:
             yield _paragraph("hint", case.hint, width)
-    elif why := " ".join(RULES[id].why for id in rules if RULES[id].why):
+    elif why := " ".join(filter(None, (quoted_rules(outcome.level)[id].why for id in rules))):
         yield _paragraph("why", why, width)
     yield from _artifacts(outcome, width)
 
@@ -176,7 +178,7 @@ def _rules(outcome: Outcome, width: int) -> Iterator[str]:
             attribution = "The failure cannot be attributed to a single rule."
         yield _paragraph("rule", f"{attribution} See `got` for what happened.", width)
     for id in (*rules, *outcome.candidates):
-        rule = RULES[id]
+        rule = quoted_rules(outcome.level)[id]
         yield _paragraph("rule" if id in rules else "maybe", f"{id} ({_location(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
 

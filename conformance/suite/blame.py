@@ -14,18 +14,17 @@ Any other failure gets only candidate rules: those of its step and, once the set
 
 from __future__ import annotations
 
-import re
 import traceback
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from conformance import _protocol as protocol
-from conformance._rules import RULES
 from conformance.case import Case
-from conformance.outcome import ExpectationFailed
+from conformance.citations import binding_rules, cited, citing_only
+from conformance.outcome import ExpectationFailed, Outcome
+from conformance.settings import Settings
 from conformance.wire.message import PayloadError, decode
 
-_CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 _SHARED: Final = ("conformance.harness.", "conformance.cases.common.steps")
 """The prefixes of the modules whose steps are shared by many cases."""
 _DECIDED_BY: Final = {
@@ -37,6 +36,8 @@ _DECIDED_BY: Final = {
 
 If such a response is wrong in a case about a different family of rules, these rules become candidates.
 """
+_ENCODING_RULES: Final = ("FRAME-1", "PAYLOAD-2")
+"""The general rules that a malformed frame may break, for a level that lacks the specific one."""
 
 
 class Blame(NamedTuple):
@@ -44,11 +45,6 @@ class Blame(NamedTuple):
 
     rules: list[str]
     candidates: list[str]
-
-
-def cited(text: str) -> list[str]:
-    """Return the ids of the specification's rules that `text` mentions, in order and without duplicates."""
-    return [id for id in dict.fromkeys(_CITED.findall(text)) if id in RULES]
 
 
 def blame(case: Case, failure: ExpectationFailed) -> Blame:
@@ -72,6 +68,34 @@ def blame(case: Case, failure: ExpectationFailed) -> Blame:
             if _families([id]).isdisjoint(_families(case_rules))
         ]
     return Blame([], [*dict.fromkeys([*case_rules, *step])])
+
+
+def restrict_to_level(case: Case, settings: Settings, outcome: Outcome) -> None:
+    """Remove every rule that does not bind the node at the run's level from a finished case's outcome.
+
+    A failure that has only such rules as its cause, and breaks no invariant, becomes INCONCLUSIVE: the node did
+    nothing that the level forbids, but the case did not reach its end either.
+    """
+    binding = binding_rules(settings)
+    causes = outcome.rules or outcome.candidates
+    outcome.rules = [id for id in outcome.rules if id in binding]
+    outcome.candidates = [id for id in outcome.candidates if id in binding]
+    outcome.unproven = [id for id in outcome.unproven if id in binding]
+    outcome.deviations = {
+        id: reason for id, reason in outcome.deviations.items() if id in binding or id in outcome.invariants
+    }
+    if outcome.state.is_failure and causes and not any(id in binding for id in causes):
+        if not outcome.invariant:
+            outcome.withdraw_failure(f"the case stopped at a check that is beyond the level {settings.level}")
+        elif not outcome.candidates:
+            rules = _ENCODING_RULES if outcome.invariant == "W12" else case.rules
+            outcome.candidates = [id for id in rules if id in binding]
+    outcome.expected = citing_only(binding, outcome.expected)
+    outcome.got = citing_only(binding, outcome.got)
+    outcome.reason = citing_only(binding, outcome.reason)
+    outcome.steps = [citing_only(binding, step) for step in outcome.steps]
+    outcome.notes = [citing_only(binding, note) for note in outcome.notes]
+    outcome.reruns = [citing_only(binding, rerun) for rerun in outcome.reruns]
 
 
 def unproven_rules(failure: ExpectationFailed, blamed: Sequence[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Generates `spec/reading.md`, the reading list for each capability, with word counts."""
+"""Generates `spec/reading.md`, the reading list for each level and capability, with word counts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from conformance._rules import RULES
 from conformance.cases import load
-from conformance.levels import Level
+from conformance.levels import RAFT_CAPABILITY_RULES, RAFT_STEPS, Level
 
 FILE_NAME: Final = "reading.md"
 CORE = "core"
@@ -49,6 +49,16 @@ _INTRODUCTION: Final = """\
 
 # What to read
 
+## The level `raft`
+
+`conformance run --level raft` checks Figure 2 of the Raft paper. [The tutorial](../conformance/TUTORIAL.md)
+explains all that a node needs for it, so use this list for reference. A failure at this level cites no other
+rule. Where a rule demands more than the paper and the tutorial do, only the higher levels check that.
+
+{raft_rules}
+
+## The levels `core` and `strict`
+
 `conformance run --level core` checks the MUST rules for the
 [capabilities](launch.md#capabilities) that a node declares. The `core` part below is enough for a node
 without optional features: {words:,} of {total:,} words, with {rules} of {all} rules. Each capability
@@ -82,13 +92,29 @@ def document(spec: Path) -> str:
     parts = {name: [item for item in items if item.part == name] for name in names}
     (rules, words) = _counts(parts[CORE])
     (every, total) = _counts(items)
-    lines = [_INTRODUCTION.format(words=words, total=total, rules=rules, all=every)]
+    lines = [_INTRODUCTION.format(words=words, total=total, rules=rules, all=every, raft_rules=_raft_rules())]
     lines += ["| part | rules | words |", "|---|---|---|"]
     lines += ["| `{}` | {} | {:,} |".format(name, *_counts(part)) for name, part in parts.items()]
     for name, part in parts.items():
-        lines += ["", f"## {name}", "", "| page | sections | rules | words |", "|---|---|---|---|"]
+        lines += ["", f"### {name}", "", "| page | sections | rules | words |", "|---|---|---|---|"]
         lines += [_row(page, [*own]) for page, own in groupby(part, key=lambda item: item.page)]
     return "\n".join(lines) + "\n"
+
+
+def _raft_rules() -> str:
+    """Return a Markdown table that links to each rule of the level `raft`."""
+    lines = ["| for | rules |", "|---|---|"]
+    for step in RAFT_STEPS:
+        anchor = f"step-{step.number}-{step.title.lower().replace(' ', '-')}"
+        link = f"[Step {step.number}: {step.title}](../conformance/TUTORIAL.md#{anchor})"
+        lines.append(f"| {link} | {_links(step.rules)} |")
+    for capability, rules in RAFT_CAPABILITY_RULES.items():
+        lines.append(f"| Only nodes that declare `{capability}` | {_links(rules)} |")
+    return "\n".join(lines)
+
+
+def _links(ids: Iterable[str]) -> str:
+    return ", ".join(f"[{id}]({RULES[id].place.removeprefix('spec/')})" for id in ids)
 
 
 def _items(page: str, text: str) -> Iterator[_Item]:

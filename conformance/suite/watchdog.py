@@ -10,6 +10,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from conformance.citations import binding_rules
 from conformance.harness.env import CaseEnv
 from conformance.trace.invariants import Checker, Violation
 
@@ -48,6 +49,7 @@ class Watchdog:
         self._env = env
         self._records_max = RECORDS_PER_SECOND * max(60.0, seconds)
         self._checker = Checker()
+        self._binding_rules = binding_rules(env.settings)
         self._checked = 0
         self._paused_until = 0.0
 
@@ -70,11 +72,19 @@ class Watchdog:
     def finish(self) -> list[Violation]:
         """Check the rest of the trace, and return all violations. Call this after the nodes have exited."""
         self._shorten_logs()
-        seconds = self._env.scaled(GRACE_SECONDS if self._checker.violations else CHECK_SECONDS)
+        seconds = self._env.scaled(GRACE_SECONDS if self._violations() else CHECK_SECONDS)
         self._check(seconds)
         if (left := len(self._env.trace) - self._checked) and not self.unfinished:
             self.unfinished = f"{left:,} records of the trace were not checked within {seconds:.0f} s"
-        return self._checker.violations
+        return self._violations()
+
+    def _violations(self) -> list[Violation]:
+        """Return the violations so far, except those that both Raft and the rules of the run's level allow."""
+        return [
+            each
+            for each in self._checker.violations
+            if not each.deviation or any(id in self._binding_rules for id in each.rules)
+        ]
 
     async def _watch(self, end: asyncio.Timeout) -> None:
         trace = self._env.trace
@@ -84,7 +94,7 @@ class Watchdog:
             self._shorten_logs()
             if not self._env.is_check_deferred:
                 self._check_slice()
-            if self._checker.violations and end.when() is None:
+            if self._violations() and end.when() is None:
                 end.reschedule(loop.time() + self._env.scaled(GRACE_SECONDS))
         self.unfinished = f"the case was aborted after {len(trace):,} records with {trace.frame_bytes:,} bytes"
         if not end.expired():

@@ -154,6 +154,13 @@ def test_verdict_lists_the_cases_that_decided_it() -> None:
         (Inconclusive("10 s"), State.INCONCLUSIVE, "10 s"),
         (HarnessError("no pipe"), State.HARNESS_ERROR, "no pipe"),
         (ZeroDivisionError("1/0"), State.HARNESS_ERROR, "ZeroDivisionError: 1/0 (test_front.py:"),
+        (
+            ExceptionGroup("", [KeyError(), ExceptionGroup("", [ExpectationFailed("yes", "no")])]),
+            State.FAIL,
+            "",
+        ),
+        (ExceptionGroup("", [Skip("optional"), KeyError(7)]), State.HARNESS_ERROR, "KeyError: 7"),
+        (ExceptionGroup("", [Inconclusive("10 s")]), State.INCONCLUSIVE, "10 s"),
     ],
 )
 def test_case_state_reflects_how_the_run_ended(

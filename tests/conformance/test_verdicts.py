@@ -17,7 +17,7 @@ from conformance.cases import load
 from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
 from conformance.model.plan import Plan
-from conformance.outcome import ExpectationFailed, Incomplete, State, blaming
+from conformance.outcome import ExpectationFailed, Incomplete, Skip, State, blaming
 from conformance.suite import watchdog
 from conformance.suite.runner import missing_prerequisites
 from conformance.trace.excerpt import folded
@@ -110,11 +110,12 @@ def test_prerequisites_are_requested_only_for_cases_that_apply(tmp_path: Path) -
     assert missing_prerequisites(cases, settings_for(["node"], tmp_path)) == {"no strace": ["P-06", "Z-01"]}
 
 
-def test_a_broken_invariant_fails_a_case_that_could_not_be_completed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("error", [Incomplete("no strace"), Skip("optional"), KeyError("value")], ids=repr)
+def test_a_broken_invariant_fails_a_case_that_could_not_be_completed(error: Exception, tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         for record in conflict():
             env.trace.append(record)
-        raise Incomplete("strace cannot attach to the node")
+        raise error
 
     assert play(run, tmp_path).state is State.FAIL
 
