@@ -19,7 +19,7 @@ from conformance.cases.common.steps import expect_no_victory, follow_n2
 from conformance.harness import cluster as cluster_module
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.disk import slow
+from conformance.harness.node.syncs import slow
 from conformance.harness.proxy.faults import Drop, Fault
 from conformance.outcome import Outcome, State
 from conformance.suite.runner import run_case

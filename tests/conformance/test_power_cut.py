@@ -82,6 +82,21 @@ def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
     assert remains_of(tmp_path, *calls)[-1] == {".": None, "log": b"\0two"}
 
 
+@pytest.mark.parametrize(
+    ("calls", "content"),
+    [
+        (['pwritev2(5<~/data/a.tmp>, [{iov_base="one", iov_len=3}], 1, 0, RWF_DSYNC) = 3'], b"one"),
+        (['pwritev2(5<~/data/a.tmp>, [{iov_base="RWF_DSYNC", iov_len=9}], 1, 0, 0) = 9'], b""),
+        (['write(5<~/data/a.tmp>, "one", 3) = 3', "syncfs(6<~/data>) = 0"], b"one"),
+        (['write(5<~/data/a.tmp>, "one", 3) = 3', "sync() = 0"], b"one"),
+    ],
+    ids=["RWF_DSYNC", "no flag", "syncfs", "sync"],
+)
+def test_data_can_be_made_durable_without_fsync(tmp_path: Path, calls: list[str], content: bytes) -> None:
+    remains = remains_of(tmp_path, *CREATED, OPENED, "fsync(6<~/data>) = 0", *calls)
+    assert remains[-1] == {".": None, "a.tmp": content}
+
+
 @pytest.mark.needs("strace")
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["études \udce9", '"it\'s" = <a, 1> \\'], ids=["accents", "punctuation"])

@@ -7,6 +7,7 @@ packages to install.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import shutil
@@ -101,6 +102,17 @@ def _loopback() -> str:
     return ""
 
 
+def _io_uring() -> str:
+    if sys.platform != "linux":
+        return "io_uring requires Linux"
+    io_uring_setup = 425
+    descriptor: int = ctypes.CDLL(None).syscall(io_uring_setup, 1, ctypes.create_string_buffer(120))
+    if descriptor < 0:
+        return "this system forbids io_uring"
+    os.close(descriptor)
+    return ""
+
+
 def _proc() -> str:
     if sys.platform == "linux" and os.path.isdir("/proc/self"):  # Wine shows its host's /proc.
         return ""
@@ -141,6 +153,7 @@ NEEDS: Final[dict[str, Need]] = {
     ),
     "prlimit": Need(partial(_tool, "prlimit"), _apt("util-linux"), ("util-linux",)),
     "quickack": Need(partial(_tool, "quickack"), "run the tests on Linux"),
+    "io_uring": Need(_io_uring, "run the tests on Linux, outside of a container that forbids io_uring"),
     "proc": Need(_proc, "run the tests on Linux"),
     "loopback": Need(_loopback, "macOS: sudo ifconfig lo0 alias 127.0.0.2 up"),
     "ipv6": Need(_ipv6, "allow IPv6 on the loopback interface (Linux: sysctl net.ipv6.conf.lo.disable_ipv6=0)"),

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.slow_disks import STRACE, SYNC_DELAY, Stopwatch
+from conformance.cases.common.slow_disks import STRACE, slow_disk
 from conformance.cases.common.steps import follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.disk import slow
+from conformance.harness.node.syncs import slow
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.levels import Level
 
@@ -62,12 +62,13 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=4000)
     asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
-    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
-        watch = Stopwatch()
+    async with slow_disk(env, scripted.node) as disk:
         for peer, received in zip((n2, n3), asked, strict=True):
             peer.grant(received)
         received = await n2.requests.receive("VOTE_REQUEST")
-        watch.expect_waited("VOTE_REQUEST", received, "term")
+        await disk.expect_synced_before(
+            received, "term", state="its term and its own vote", promise="asks for votes", rules=("VOTE-4",)
+        )
 
 
 @case("E-46", "ELECT-1", "PERSIST-1", layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
@@ -81,7 +82,7 @@ async def entries_during_a_vote_sync_do_not_block_elections(env: CaseEnv) -> Non
     why: if a later write masks the completion of an earlier one, n1 waits for its disk forever
     """
     scripted, (_, n3) = await start_eager_follower(env)
-    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
+    async with slow_disk(env, scripted.node):
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         scripted.term = 2

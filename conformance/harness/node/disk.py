@@ -1,4 +1,4 @@
-"""Simulates slow, failing and full disks with strace and a small tmpfs, and damages files."""
+"""Attaches strace to a node, simulates a full disk with a small tmpfs, and damages files."""
 
 from __future__ import annotations
 
@@ -8,27 +8,21 @@ import os
 import re
 import shlex
 import signal
-import tempfile
 from collections.abc import AsyncGenerator
-from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final, Self
 
 import psutil
 
 from conformance.harness.node.node import Node
-from conformance.harness.node.power_cut import WRITES, paths_in
-from conformance.outcome import HarnessError, Incomplete, Skip, Unsupported
+from conformance.harness.node.strace_log import paths_in
+from conformance.outcome import HarnessError, Incomplete, Skip
 
-SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
-"""System calls with which a node waits for its disk."""
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
 SECTOR: Final = 512
 """The number of bytes that a disk writes atomically. A torn write ends at a multiple of this size."""
 _RENAME: Final = re.compile(r"\brename(?:at2?)?\((.*)")
-_CALL: Final = re.compile(rb"^\d+ +\w+\(", re.MULTILINE)
-"""The start of a system call's line in strace's output. The rest is written only if the call returns."""
 _IO_URING: Final = "anon_inode:[io_uring]"
 _ATTACH_SECONDS: Final = 20.0
 _DETACH_SECONDS: Final = 5.0
@@ -89,45 +83,20 @@ async def _detach(tracer: asyncio.subprocess.Process) -> None:
         await tracer.communicate()
 
 
-def slow(node: Node, seconds: float) -> AbstractAsyncContextManager[None]:
-    """Return a context manager that delays each of the running node's syncs by `seconds`."""
-    return _injected(node, f"delay_enter={round(seconds * 1_000_000)}")
-
-
-def failing(node: Node) -> AbstractAsyncContextManager[None]:
-    """Return a context manager that makes the running node's next sync fail with EIO. Later syncs succeed."""
-    return _injected(node, "error=EIO:when=1")
-
-
-@contextlib.asynccontextmanager
-async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
-    """Apply the strace injection `fault` to the system calls with which the node makes data durable.
-
-    Raises:
-        Unsupported: No call was affected, and the node may be syncing in a way that strace cannot intercept.
-            That is io_uring, or msync combined with synchronous writes, where calls are selected by file.
-    """
-    options = _options(node.process.pid, Path(node.launch.data_dir), fault)
-    # Some event loops have a ring, but do not use it for files.
-    may_be_hidden = has_io_uring(node) or ("-P" in options and has_mapped(node))
-    with tempfile.NamedTemporaryFile() as log:
-        async with traced(node, *options, log=Path(log.name)):
-            try:
-                yield
-            finally:
-                if may_be_hidden:
-                    await _require_injected(Path(log.name))
-        node.disk_faults.append(_has_fault(Path(log.name)))
-
-
 def has_io_uring(node: Node) -> bool:
     """Return whether the running node has an io_uring instance open, which it may or may not use for files."""
+    return bool(io_uring_descriptors(node))
+
+
+def io_uring_descriptors(node: Node) -> list[int]:
+    """Return the descriptors of a node's io_uring instances. A node that has exited has none."""
+    found: list[int] = []
     # psutil lists only regular files and sockets.
-    for descriptor in Path(f"/proc/{node.process.pid}/fd").iterdir():
+    for descriptor in Path(f"/proc/{node.process.pid}/fd").glob("*"):
         with contextlib.suppress(OSError):  # It was closed just now.
             if os.readlink(descriptor) == _IO_URING:
-                return True
-    return False
+                found.append(int(descriptor.name))
+    return sorted(found)
 
 
 def has_mapped(node: Node, part: str = "") -> bool:
@@ -137,35 +106,6 @@ def has_mapped(node: Node, part: str = "") -> bool:
         return any(part in mapping.path for mapping in psutil.Process(node.process.pid).memory_maps())
     except psutil.ZombieProcess:
         return False
-
-
-def _options(pid: int, data_dir: Path, fault: str) -> list[str]:
-    """Return strace options that inject `fault` into syncs, and into writes if a data file uses O_DSYNC."""
-    calls = SYNCS
-    places = list[Path]()
-    folder = data_dir.resolve()
-    files = psutil.Process(pid).open_files()
-    if any(file.flags & os.O_DSYNC for file in files if Path(file.path).is_relative_to(folder)):
-        calls = f"{SYNCS},{WRITES}"
-        places = [folder, *folder.rglob("*")]
-    options = ["-e", f"trace={calls}", "-e", f"inject={calls}:{fault}"]
-    return [*options, *(word for place in places for word in ("-P", str(place)))]
-
-
-async def _require_injected(log: Path) -> None:
-    """Wait until strace's log shows an injected fault. Raise `Unsupported` if none appears in time."""
-    try:
-        async with asyncio.timeout(_DETACH_SECONDS):
-            while not _has_fault(log):
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        reason = "the node uses io_uring or mmap, and strace sees no sync that it can delay"
-        raise Unsupported(reason) from None
-
-
-def _has_fault(log: Path) -> bool:
-    """Return whether strace's log shows any call, which implies a fault because only those calls are traced."""
-    return _CALL.search(log.read_bytes()) is not None
 
 
 def renamed(log: Path, folder: Path) -> list[tuple[Path, Path]]:

@@ -40,6 +40,8 @@ class Node:
         """The exit status of each process that failed when the case did not expect it to exit."""
         self.disk_faults: list[bool] = []
         """For each disk fault that was injected, whether it affected at least one sync."""
+        self.intercepts_writes = False
+        """Whether disk faults apply to the node's writes even if it has no file open with O_DSYNC."""
         self.store_id: bytes | None = None
         """The storage id from the node's latest hello."""
         self.fork_server_for_restarts: ForkServer | None = None

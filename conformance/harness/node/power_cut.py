@@ -6,7 +6,6 @@ sync of that directory (PERSIST-7). It may also keep some of the later changes a
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import os
 import re
@@ -15,13 +14,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from conformance.harness.node.strace_log import (
+    DESCRIPTOR,
+    STRING,
+    WRITES,
+    has_synchronous_flag,
+    paths_in,
+    read_calls,
+    unescape,
+    unescape_path,
+)
 from conformance.outcome import HarnessError, Unsupported
 
-WRITES: Final = "write,pwrite64,writev,pwritev,pwritev2"
-"""System calls that write to a file."""
 CALLS: Final = (
     f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,mmap,msync,"
-    "mkdir,mkdirat,rename,renameat,renameat2,link,linkat,unlink,unlinkat,rmdir"
+    "sync,syncfs,mkdir,mkdirat,rename,renameat,renameat2,link,linkat,unlink,unlinkat,rmdir"
 )
 """The system calls that strace must record for `power_cuts` to reconstruct the disk."""
 
@@ -88,7 +95,7 @@ def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
     disk = _Disk(data_dir)
     synced = PowerCut({}, "the start", 0)
     cuts = [synced]
-    for begin, name, arguments, result in _calls(log):
+    for begin, name, arguments, result in _successful_calls(log):
         if not disk.apply(name, arguments, result):
             continue
         for is_synced, remains in disk.remains(has_new_names=name.startswith(("rename", "unlink"))):
@@ -113,13 +120,15 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
     """
     mapped = set[Path]()
     synced = set[Path]()
-    for offset, name, arguments, _ in _calls(log):
+    for offset, name, arguments, _ in _successful_calls(log):
         if name == "mmap" and (path := _shared_file(arguments)) is not None:
             mapped.add(path)
         elif offset >= since and name == "msync" and "MS_SYNC" in arguments:
             synced |= mapped
-        elif offset >= since and name in ("fsync", "fdatasync") and (match := _FD.match(arguments)):
-            synced.add(Path(_path(match[2])))
+        elif offset >= since and name in ("sync", "syncfs"):
+            synced |= {data_dir.resolve(), *data_dir.resolve().rglob("*")}
+        elif offset >= since and name in ("fsync", "fdatasync") and (match := DESCRIPTOR.match(arguments)):
+            synced.add(Path(unescape_path(match[2])))
     return {path for path in synced if path.is_relative_to(data_dir.resolve())}
 
 
@@ -133,72 +142,20 @@ def restore(remains: SurvivingFiles, data_dir: Path) -> None:
             path.write_bytes(content)
 
 
-# ------------------------------------------------------------------------------------------------ the trace
-
-_LINE: Final = re.compile(rb"(\d+) +(?:<\.\.\. )?(\w+)(\(| resumed>)")
-_FD: Final = re.compile(r"(\d+)<([^>]*)>")
-_STRING: Final = re.compile(r'"([^"\\]*(?:\\.[^"\\]*)*)"')
-
-
-def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
+def _successful_calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
     """Yield the byte offset, name, arguments and result of each successful call in a strace log.
 
     Calls are yielded in the order in which they returned.
     """
-    begun: dict[bytes, bytes] = {}
-    end = 0
-    for line in log.read_bytes().splitlines(keepends=True):
-        offset = end
-        end = end + len(line)
-        if (match := _LINE.match(line)) is None:
-            continue
-        thread = match[1]
-        name = match[2].decode()
-        rest = line[match.end() :]
-        if rest.rstrip().endswith(b"<unfinished ...>"):
-            begun[thread] = rest.rstrip().removesuffix(b"<unfinished ...>")
-            continue
-        if match[3] != b"(":
-            rest = begun.pop(thread, b"") + rest
-        call = rest.decode("latin-1").rstrip()
-        if call.endswith(">"):  # the result is a descriptor, whose path may contain " = "
-            call = call.rpartition("<")[0]
-        arguments, _, result = call.rpartition(" = ")
-        number = re.match(r"0x[0-9a-f]+|\d+", result)
-        if number is not None:
-            yield offset, name, arguments.rstrip().removesuffix(")"), int(number[0], 0)
+    for call in read_calls(log):
+        if call.returned_at is not None and call.result is not None:
+            yield call.returned_at, call.name, call.arguments, call.result
 
 
 def _shared_file(arguments: str) -> Path | None:
     """Return the path of the file that an mmap call maps with MAP_SHARED, or None for any other mapping."""
-    match = _FD.search(arguments)
-    return Path(_path(match[2])) if match is not None and "MAP_SHARED" in arguments else None
-
-
-def _bytes(literal: str) -> bytes:
-    value = ast.literal_eval(f'b"{literal}"')
-    assert isinstance(value, bytes)
-    return value
-
-
-def _path(literal: str) -> str:
-    """Decode a path in strace's output, where quotes, angle brackets and non-ASCII bytes are escaped."""
-    return os.fsdecode(_bytes(literal)) if "\\" in literal else literal
-
-
-def paths_in(arguments: str, working_directory: str) -> list[str]:
-    """Return the paths among the arguments of a system call, as strace prints them.
-
-    A relative path is resolved against the preceding descriptor, or else against `working_directory`.
-    """
-    base = working_directory
-    found = list[str]()
-    for match in re.finditer(rf"{_STRING.pattern}|<([^>]*)>", arguments):
-        if match[2] is not None:
-            base = _path(match[2])
-        else:
-            found.append(os.path.join(base, _path(match[1])))
-    return found
+    match = DESCRIPTOR.search(arguments)
+    return Path(unescape_path(match[2])) if match is not None and "MAP_SHARED" in arguments else None
 
 
 # ------------------------------------------------------------------------------------------------- the disk
@@ -219,6 +176,14 @@ class _File:
 class _Folder:
     names: dict[str, _File | _Folder] = field(default_factory=dict[str, "_File | _Folder"])
     synced: dict[str, _File | _Folder] = field(default_factory=dict[str, "_File | _Folder"])
+
+    def sync_recursively(self) -> None:
+        self.synced = dict(self.names)
+        for entry in self.names.values():
+            if isinstance(entry, _Folder):
+                entry.sync_recursively()
+            else:
+                entry.synced = bytes(entry.data)
 
 
 @dataclass(slots=True)
@@ -268,10 +233,15 @@ class _Disk:
                 if location is not None and isinstance(file := location[0].names.get(location[1]), _File):
                     self._mapped[file] = location[1]
                 return False
-            case "msync" | "fsync" | "fdatasync" if mapped := self._mapped_in(name, arguments):
+            case "msync" | "fsync" | "fdatasync" | "sync" | "syncfs" if mapped := self._mapped_in(
+                name, arguments
+            ):
                 raise Unsupported(f"the node writes to {mapped} by mmap, which strace does not show")
             case "msync":
                 return False
+            case "sync" | "syncfs":
+                self._top.sync_recursively()
+                return True
             case "lseek" | "ftruncate" | "fallocate" | "fsync" | "fdatasync":
                 return self._on_descriptor(name, arguments, result)
             case _ if name in WRITES.split(","):
@@ -281,7 +251,7 @@ class _Disk:
 
     def _mapped_in(self, name: str, arguments: str) -> str | None:
         """Return the name of a memory-mapped file that this call may sync, if there is one."""
-        if name == "msync":
+        if name in ("msync", "sync", "syncfs"):
             return next(iter(self._mapped.values()), None)
         opened = self._file(arguments)
         return None if opened is None else self._mapped.get(opened.file)
@@ -344,10 +314,10 @@ class _Disk:
 
     def _file(self, arguments: str) -> _Descriptor | None:
         """Return the open data file that a call's first argument refers to, or None for other descriptors."""
-        match = _FD.match(arguments)
+        match = DESCRIPTOR.match(arguments)
         if match is None:
             return None
-        path = _path(match[2])
+        path = unescape_path(match[2])
         if match[1] not in self._open and (location := self._locate(path)) is not None:
             at = location[0].names.get(location[1])  # a copy of another descriptor
             if isinstance(at, _File):
@@ -361,10 +331,8 @@ class _Disk:
             return False
         arguments = arguments.partition(">")[2]  # the descriptor's path may contain quotes
         whole = arguments[arguments.find('"') + 1 : arguments.rfind('"')]
-        parts = (
-            _STRING.findall(arguments) if "writev" in name else [whole]
-        )  # searching large data would be slow
-        data = b"".join(map(_bytes, parts))[:result]
+        parts = STRING.findall(arguments) if "writev" in name else [whole]  # searching large data would be slow
+        data = b"".join(map(unescape, parts))[:result]
         file = opened.file
         if name.startswith("p"):
             at = int(arguments.rpartition('"')[2].strip("}], ").split(", ")[-1 if name != "pwritev2" else -2])
@@ -373,7 +341,7 @@ class _Disk:
             opened.position = at + len(data)
         file.write(data, at)
         self.has_written = True
-        if "O_DSYNC" not in opened.flags and "O_SYNC" not in opened.flags:
+        if not has_synchronous_flag(opened.flags) and not has_synchronous_flag(arguments):
             return False
         durable = _File(bytearray(file.synced))  # a synchronous write makes only its own bytes durable
         durable.write(data, at)
@@ -398,10 +366,10 @@ class _Disk:
         return False
 
     def _on_sync(self, arguments: str) -> bool:
-        match = _FD.match(arguments)
+        match = DESCRIPTOR.match(arguments)
         if match is None:
             return False
-        path = _path(match[2])
+        path = unescape_path(match[2])
         if path == str(self._root):
             self._top.synced = dict(self._top.names)
             return True

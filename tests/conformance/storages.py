@@ -1,0 +1,115 @@
+"""Ways in which a node can overwrite its state file, for testing how the suite observes syncs.
+
+`test_tutorial.py` makes the tutorial's node call one of these functions. They need not survive a torn write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import mmap
+import os
+import struct
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+IO_URING_SETUP = 425
+IO_URING_ENTER = 426
+
+
+@contextmanager
+def _opened(path: Path, size: int, flags: int = 0) -> Generator[int]:
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | flags)
+    try:
+        os.ftruncate(descriptor, size)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def fsync(path: Path, data: bytes) -> None:
+    with _opened(path, len(data)) as descriptor:
+        os.write(descriptor, data)
+        os.fsync(descriptor)
+
+
+def o_dsync(path: Path, data: bytes) -> None:
+    with _opened(path, len(data), os.O_DSYNC) as descriptor:
+        os.write(descriptor, data)
+
+
+def rwf_dsync(path: Path, data: bytes) -> None:
+    with _opened(path, len(data)) as descriptor:
+        os.pwritev(descriptor, [data], 0, os.RWF_DSYNC)
+
+
+def msync(path: Path, data: bytes) -> None:
+    with _opened(path, len(data)) as descriptor, mmap.mmap(descriptor, len(data)) as mapping:
+        mapping.write(data)
+        mapping.flush()
+
+
+def no_sync(path: Path, data: bytes) -> None:
+    path.write_bytes(data)
+
+
+def no_msync(path: Path, data: bytes) -> None:
+    with _opened(path, len(data)) as descriptor, mmap.mmap(descriptor, len(data)) as mapping:
+        mapping.write(data)
+
+
+def late_fsync(path: Path, data: bytes) -> None:
+    """Write now, but sync only after the node has sent its message."""
+    no_sync(path, data)
+    asyncio.get_running_loop().call_soon(fsync, path, data)
+
+
+def late_o_dsync(path: Path, data: bytes) -> None:
+    """Write synchronously, but only after the node has sent its message."""
+    asyncio.get_running_loop().call_soon(o_dsync, path, data)
+
+
+def o_dsync_on_another_file(path: Path, data: bytes) -> None:
+    """Keep a file open with O_DSYNC, so that the suite delays all writes, but never sync the state."""
+    _open_forever(path.with_name("other"))
+    no_sync(path, data)
+
+
+@cache
+def _open_forever(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+
+
+def io_uring(path: Path, data: bytes) -> None:
+    """Write normally, and sync through io_uring. See io_uring_setup(2) for the layouts."""
+    ring, parameters = _shared_ring()
+    (tail_offset,) = struct.unpack_from("I", parameters, 44)
+    (array_offset,) = struct.unpack_from("I", parameters, 64)
+    (completion_head_offset,) = struct.unpack_from("I", parameters, 80)
+    with (
+        _opened(path, len(data)) as descriptor,
+        mmap.mmap(ring, array_offset + 4) as queues,
+        mmap.mmap(ring, 64, offset=0x10000000) as request,
+    ):
+        os.write(descriptor, data)
+        request.write(struct.pack("BxHi56x", 3, 0, descriptor))  # IORING_OP_FSYNC
+        (tail,) = struct.unpack_from("I", queues, tail_offset)
+        struct.pack_into("I", queues, tail_offset, tail + 1)
+        ctypes.CDLL(None).syscall(IO_URING_ENTER, ring, 1, 1, 1, None, None)  # Submit it, and wait for it.
+        struct.pack_into("I", queues, completion_head_offset, tail + 1)
+
+
+def idle_io_uring(path: Path, data: bytes) -> None:
+    """Have an io_uring instance, as libuv does, but never sync."""
+    _shared_ring()
+    no_sync(path, data)
+
+
+@cache
+def _shared_ring() -> tuple[int, bytes]:
+    """Return the descriptor of the process's io_uring instance, and its parameters."""
+    parameters = ctypes.create_string_buffer(120)
+    descriptor: int = ctypes.CDLL(None).syscall(IO_URING_SETUP, 1, parameters)
+    return descriptor, parameters.raw
