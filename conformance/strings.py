@@ -19,10 +19,13 @@ def abridged(ids: Sequence[str], most: int = 6) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape control characters except newlines, so that a node's text cannot affect the terminal."""
+    """Escape control characters, so that a node's text cannot affect the terminal.
+
+    Newlines are kept, and tabs become spaces.
+    """
     return "".join(
         c if c.isprintable() or c == "\n" else c.encode("unicode_escape", "surrogatepass").decode()
-        for c in text
+        for c in text.expandtabs(4)
     )
 
 

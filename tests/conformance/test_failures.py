@@ -10,6 +10,7 @@ import pytest
 from conformance.harness.node.process import log_suffix, stderr_excerpt
 from conformance.library.adapter import Adapter, AdapterError
 from conformance.outcome import ExpectationFailed
+from conformance.strings import printable
 from conformance.suite.probe import describe
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent
@@ -78,13 +79,40 @@ def test_crash_excerpt_includes_the_start_of_a_long_python_error(tmp_path: Path)
     file = tmp_path / "stderr.txt"
     traceback = ["Traceback (most recent call last):", '  File "node.py", line 1', "    vote()"]
     file.write_text("\n".join([*traceback, "raft.Invalid: 9 fields", *["  a field"] * 9]))
-    assert stderr_excerpt(file, 1) == ["raft.Invalid: 9 fields", "  a field"]
+    assert stderr_excerpt(file, 1) == [*traceback[1:], "raft.Invalid: 9 fields", "  a field"]
 
 
 def test_earlier_backtrace_does_not_hide_the_last_line(tmp_path: Path) -> None:
     file = tmp_path / "stderr.txt"
     file.write_text("\n".join(["Error: reset", *["    at read (net.js:1:1)"] * 9, "log.bin is corrupt"]))
     assert stderr_excerpt(file, 1) == ["Error: reset", "    at read (net.js:1:1)", "log.bin is corrupt"]
+
+
+@pytest.mark.parametrize(
+    "crash",
+    [
+        'Exception in thread "main" Wrapper\n\tat Node.main(Node.java:3)\nCaused by: Invalid\n'
+        + "\tat java.base/java.util.LIBRARY.get(ArrayList.java:427)\n" * 9
+        + "\tat Node.OWN(Node.java:2)\n\tat java.base/java.lang.LIBRARY.run(Thread.java:840)\n",
+        "panic: invalid\n\ngoroutine 1 [running]:\n"
+        + "sort.LIBRARY({0x48cf08, 0x0})\n\t/usr/local/go/src/sort/sort.go:43 +0x27\n" * 9
+        + "main.OWN()\n\t/home/me/go/src/example.com/node/main.go:4 +0x25\n",
+        'Traceback (most recent call last):\n  File "/home/me/node.py", line 3, in OWN\n    json.loads(text)\n'
+        + '  File "/usr/lib/python3.12/json/decoder.py", line 337, in decode\n    LIBRARY()\n' * 9
+        + "JSONDecodeError: invalid\n",
+        "RangeError: invalid\n"
+        + "    at LIBRARY (node:internal/buffer:88:9)\n" * 9
+        + "    at OWN (/home/me/node.mjs:1:30)\n",
+    ],
+    ids=["java", "go", "python", "node"],
+)
+def test_crash_excerpt_skips_library_frames_to_reach_those_of_the_node(crash: str, tmp_path: Path) -> None:
+    file = tmp_path / "stderr.txt"
+    file.write_text(crash)
+    shown = printable("\n".join(stderr_excerpt(file, 3)))
+    assert "OWN" in shown
+    assert "LIBRARY" not in shown
+    assert "\\t" not in shown
 
 
 GO_PANIC: Final = "panic: MESSAGE\n\ngoroutine 1 [running]:\n" + "main.step()\n\t/src/main.go:3 +0x50\n" * 40
