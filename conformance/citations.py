@@ -53,12 +53,13 @@ def quoted_rules(level: Level) -> Mapping[str, Rule]:
     quoted: dict[str, Rule] = {}
     for id in ids:
         rule = RULES[id]
+        citable = steps if id in steps else ids
         is_ours = rule.source in ("", "casty")
         quoted[id] = rule._replace(
             source=f"tutorial step {steps[id]}" if is_ours else _with_publication(rule.source),
-            text=citing_only(ids, rule.text),
-            why=citing_only(ids, rule.why),
-            clauses=tuple(citing_only(ids, clause) for clause in rule.clauses),
+            text=citing_only(citable, rule.text),
+            why=citing_only(citable, rule.why),
+            clauses=tuple(citing_only(citable, clause) for clause in rule.clauses),
         )
     return quoted
 
