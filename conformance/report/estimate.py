@@ -1,6 +1,6 @@
 """Estimates how much of a run of the conformance suite is done, and how long the rest will take.
 
-Counting cases would mislead, because long cases run first and most others take about a second. Each case
+Counting cases would mislead, because a few are long and most others take about a second. Each case
 therefore has a typical duration, which is corrected by the speed of the cases that have finished.
 """
 

@@ -15,11 +15,13 @@ from importlib import import_module
 from pathlib import Path
 from types import FrameType
 from typing import Final, Protocol
+from zlib import crc32
 
 import pytest
 
-from conformance.case import Case
+from conformance.case import Case, Layer
 from conformance.harness.process_reaper import ProcessReaper
+from conformance.levels import Level
 from conformance.outcome import Outcome, State
 from conformance.run_result import Run
 from conformance.settings import Settings
@@ -77,7 +79,8 @@ def run_cases(
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True)
     settings.write(work / "settings.json")
-    (work / "cases.txt").write_text("\n".join(case.id for case in cases) + "\n", encoding="utf-8")
+    ids = [case.id for case in schedule(cases, settings.level, workers)]
+    (work / "cases.txt").write_text("\n".join(ids) + "\n", encoding="utf-8")
     (work / "pytest.ini").write_text("[pytest]\n", encoding="utf-8")
     run = Run()
     began = time.monotonic()
@@ -88,6 +91,9 @@ def run_cases(
             arguments = _arguments(work, workers, junit)
             if any(case.profile != "protocol" for case in cases):
                 arguments.append("--capture=no")  # The console shows progress while such a case runs.
+            elif workers == 1:
+                # The cases run in this process. Capturing its file descriptors would swallow the progress.
+                arguments.append("--capture=sys")
             status = pytest.main(arguments, plugins=[plugin])
         run.interrupted = status == pytest.ExitCode.INTERRUPTED and not run.is_stopped
         if status in (pytest.ExitCode.INTERNAL_ERROR, pytest.ExitCode.USAGE_ERROR):
@@ -105,6 +111,33 @@ def run_cases(
     run.seconds = time.monotonic() - began
     shutil.rmtree(work, ignore_errors=True)
     return run
+
+
+def schedule(cases: Sequence[Case], level: Level, workers: int) -> list[Case]:
+    """Return the cases in the order in which they should start.
+
+    Long cases normally come first, so that no worker idles at the end of a run. At the level `raft`, short
+    cases do, because a new node usually fails one of them, and their failures are the easiest to understand.
+    The `model` cases, which take longest, still start at once if that leaves a worker for the others.
+    """
+    ordered = sorted(cases, key=_long_first)
+    if level is not Level.RAFT:
+        return ordered
+    searches = [case for case in ordered if case.group == "model"]
+    others = [case for case in reversed(ordered) if case.group != "model"]
+    if workers <= len(searches):
+        return others + searches
+    for number, search in enumerate(searches):
+        others.insert(2 * number, search)  # pytest-xdist begins by giving each worker two consecutive cases.
+    return others
+
+
+def _long_first(case: Case) -> tuple[bool, float, float, int]:
+    """Return the sort key that puts long cases first.
+
+    Cases of equal length are shuffled, because the cases of one group tend to all wait or all need the CPU.
+    """
+    return case.layer is Layer.SCRIPTED, -case.takes, -case.seconds, crc32(case.id.encode())
 
 
 def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:

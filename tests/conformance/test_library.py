@@ -442,4 +442,4 @@ def test_console_shows_the_progress_of_running_cases(tmp_path: Path, monkeypatch
 
     with watch_progress(tmp_path, show):
         assert shown.wait(60)
-    assert output.getvalue().splitlines()[0] == "B-01: trial 7 of 9"
+    assert output.getvalue().splitlines()[0].endswith("  B-01: trial 7 of 9")
