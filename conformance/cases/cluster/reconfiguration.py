@@ -105,7 +105,7 @@ async def sessions_move_to_other_machines(env: CaseEnv) -> None:
 
 @case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS, seconds=180)
 async def removed_leader_comes_back(env: CaseEnv) -> None:
-    """A removed leader transfers leadership, does not disrupt the cluster, and can be added back.
+    """A removed leader gives up leadership, does not disrupt the cluster, and can be added back.
 
     given: three nodes are under load from four clients
     when: the leader is removed, and keeps running. Later it is added again, and one of the others is killed
