@@ -44,6 +44,11 @@ def always_agrees() -> None:
     run(follower(votes))
 
 
+def omits_nil_fields() -> None:
+    """Run a node that answers each request to `$kv` with a success that lacks its nil `value`."""
+    run(follower(kv_answer={"ok": True, "index": 2, "term": 1}))
+
+
 def accept_and_close() -> None:
     """Run a node that closes each connection immediately."""
 
@@ -140,6 +145,7 @@ NODES: Final = {
     for node in (
         always_grants, always_agrees, accept_and_close, deaf, echo_all, speaks_garbage, exits_at_once,
         never_ready, two_ready_lines, floods_stdout, ignores_sigterm, leaves_a_child, dishonest, undescribed,
+        omits_nil_fields,
     )
 }  # fmt: skip
 
@@ -210,10 +216,11 @@ def _sleep() -> None:
     threading.Event().wait()
 
 
-def follower(votes: Decision = lambda _: True) -> Handler:
+def follower(votes: Decision = lambda _: True, kv_answer: object = None) -> Handler:
     """Return a connection handler that acts as a follower without any storage.
 
     It answers hellos, pings, vote requests and AppendEntries. `votes` decides whether to grant a vote request.
+    If `kv_answer` is given, it is the reply to every ask.
     """
 
     def talk(connection: socket.socket) -> None:
@@ -222,7 +229,7 @@ def follower(votes: Decision = lambda _: True) -> Handler:
             reader.feed(data)
             while (frame := reader.next_frame()) is not None:
                 try:
-                    answers = _answers(decode(frame), connection, votes)
+                    answers = _answers(decode(frame), connection, votes, kv_answer)
                 except PayloadError:
                     continue
                 connection.sendall(b"".join(encode(answer).encode() for answer in answers))
@@ -230,7 +237,7 @@ def follower(votes: Decision = lambda _: True) -> Handler:
     return talk
 
 
-def _answers(request: Message, connection: socket.socket, votes: Decision) -> list[Message]:
+def _answers(request: Message, connection: socket.socket, votes: Decision, kv_answer: object) -> list[Message]:
     match request.kind:
         case "PEER_LIST.hello":
             return [_hello(request, connection), message("PEER_LIST.peers", NODE_ID, peers=[])]
@@ -241,6 +248,8 @@ def _answers(request: Message, connection: socket.socket, votes: Decision) -> li
         case "APPEND_ENTRIES_REQ":
             end = request["prev_log_index"] + len(request["entries"])
             return [_response(request, success=True, match_index=end)]
+        case "ASK_REQ" if kv_answer is not None:
+            return [message("ASK_RES", NODE_ID, id=request["id"], value=kv_answer)]
         case _:
             return []
 

@@ -36,6 +36,7 @@ class Clients:
         self._timeout = timeout
         self._operation_done = asyncio.Event()
         self._is_stopping = False
+        self._error: BaseException | None = None
 
     def committed(self, since: float) -> int:
         """Count the successful writes that started at or after the trace time `since`.
@@ -45,11 +46,16 @@ class Clients:
         return sum(done.op != "get" and done.outcome == "ok" and done.called >= since for done in self.history)
 
     async def progress(self, more: int = 20) -> None:
-        """Wait until `more` new writes have succeeded, or fail the case after the timeout."""
+        """Wait until `more` new writes have succeeded, or fail the case after the timeout.
+
+        If the workload has ended with an error, such as a malformed answer, raise that error instead.
+        """
         since = self._trace.now()
         try:
             async with asyncio.timeout(self._timeout):
                 while self.committed(since) < more:
+                    if self._error is not None:
+                        raise self._error
                     self._operation_done.clear()
                     await self._operation_done.wait()
         except TimeoutError:
@@ -72,6 +78,12 @@ class Clients:
         """Return whether the workload should stop. Clients call this after each operation."""
         self._operation_done.set()
         return self._is_stopping
+
+    def on_workload_done(self, workload: asyncio.Task[list[Operation]]) -> None:
+        """Pass the error with which the workload has ended, if any, to the callers of `progress`."""
+        if not workload.cancelled():
+            self._error = workload.exception()
+            self._operation_done.set()
 
     def finish(self) -> None:
         """Tell each client to stop after its current operation."""
@@ -106,6 +118,7 @@ async def run_clients(
             timeout=timeout if load.has_sessions else 2.0 * scale,
         )
     )
+    clients.add_done_callback(done.on_workload_done)
     try:
         yield done
         done.finish()

@@ -41,6 +41,8 @@ pytestmark = pytest.mark.processes
 MISTAKES: Final = (
     ("always_grants", "E-06", "vote_granted=true"),
     ("always_agrees", "R-03", "success=true"),
+    ("omits_nil_fields", "C-02", "no field value in {'ok': True"),
+    ("omits_nil_fields", "C-23", "no field value in {'ok': True"),
     ("echo_all", "E-01", "the name n"),
     ("accept_and_close", "E-01", "was closed by the node"),
     ("deaf", "E-01", "nothing more on the connection"),

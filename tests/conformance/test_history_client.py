@@ -10,10 +10,12 @@ from typing import Any
 
 import pytest
 
+from conformance.harness.peer.answers import checked_raft_answer
 from conformance.harness.workload.client import Client, read_answer
 from conformance.harness.workload.generator import CLIENTS_MAX, Load, run_workload
 from conformance.history.operation import Operation, request_of
 from conformance.history.plan import MIXES, Keys, Plan
+from conformance.outcome import ExpectationFailed
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, decode, encode, message
 from tests.support import run
@@ -45,14 +47,39 @@ def no(code: str, *, definite: bool, leader: str | None = None) -> dict[str, Any
         ({"code": "ACTOR_FAILED", "text": "…"}, "unknown"),
         ({"code": "REPLY_TOO_LARGE", "text": "…"}, "unknown"),
         ({"code": "SOMETHING_NEW", "text": "…"}, "unknown"),
-        ({"value": {"ok": True}}, "unknown"),
-        ({"value": {"ok": False, "definite": True}}, "unknown"),
-        ({"value": "yes"}, "unknown"),
     ],
     ids=str,
 )
 def test_only_a_definite_response_marks_an_operation_ok_or_failed(fields: dict[str, Any], outcome: str) -> None:
     assert read_answer(message("ASK_RES", "", id=1, **fields)).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("fields", "got"),
+    [
+        ({"value": "yes"}, "'yes'"),
+        ({"value": {"ok": 1}}, "the wrong type of ok"),
+        ({"value": {"ok": True}}, "no field value"),
+        ({"value": {"ok": False, "definite": True}}, "no field code"),
+        (ok([1]), "the wrong type of value"),
+        (ok(1, index=True), "the wrong type of index"),
+    ],
+    ids=str,
+)
+def test_a_malformed_answer_is_a_failure_of_the_node(fields: dict[str, Any], got: str) -> None:
+    with pytest.raises(ExpectationFailed) as raised:
+        read_answer(message("ASK_RES", "", id=1, **fields))
+    assert raised.value.got.startswith(got)
+
+
+@pytest.mark.parametrize(
+    ("op", "answer"),
+    [("status", {"last_applied": 1}), ("digest", None), ("snapshot", {}), ("log", [[1, 1]]), ("log", 7)],
+    ids=str,
+)
+def test_a_malformed_answer_of_raft_is_a_failure_of_the_node(op: str, answer: object) -> None:
+    with pytest.raises(ExpectationFailed, match=f"raft {op} to answer"):
+        checked_raft_answer(op, answer)
 
 
 def test_requests_match_the_contract() -> None:

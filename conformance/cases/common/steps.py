@@ -312,9 +312,9 @@ def value_of(answer: dict[str, Any], asked: str) -> Any:
     """Return the value in a successful `$kv` reply. `asked` describes the request in the failure message.
 
     Raises:
-        ExpectationFailed: The reply reports an error or has no value.
+        ExpectationFailed: The reply reports an error.
     """
-    if answer.get("ok") is not True or "value" not in answer:
+    if not answer["ok"]:
         raise ExpectationFailed(f"$kv to answer {asked} with ok true and a value", repr(answer))
     return answer["value"]
 
@@ -345,8 +345,6 @@ async def expect_kv_error(client: Client, code: str, request: Any) -> dict[str, 
     fields = {"ok": False, "code": code, "definite": True}
     if any(answer.get(name) != wanted for name, wanted in fields.items()):
         raise ExpectationFailed(f"$kv to answer {request!r} with {code}, definite true", repr(answer))
-    if not isinstance(answer.get("text"), str) or not isinstance(answer.get("leader", 0), str | None):
-        raise ExpectationFailed("a text, and the leader as a node id or nil", repr(answer))
     return answer
 
 

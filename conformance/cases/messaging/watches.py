@@ -119,8 +119,11 @@ async def watchers_are_notified_of_termination(env: CaseEnv) -> None:
             case got:
                 raise received.failure(f"[{reason!r}, text] for {name}", repr(got), "value")
     received = await other.connection.receive("ASK_RES", id=shared)
-    if (received.get("value") or [None])[0] != "stopped":
-        raise received.failure("['stopped', text] for the other client", repr(received.get("value")), "value")
+    match received.get("value"):
+        case ["stopped", *_]:
+            pass
+        case value:
+            raise received.failure("['stopped', text] for the other client", repr(value), "value")
 
 
 @case("M-25", "MSG-3", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)

@@ -16,6 +16,7 @@ from conformance.cases.common.steps import (
 )
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
+from conformance.harness.peer.answers import checked_kv_answer
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.levels import Level
@@ -292,7 +293,7 @@ async def command_too_large_to_replicate_is_refused(env: CaseEnv) -> None:
     rest = encode(message("ASK_REQ", "$kv", id=100, message={**request, "value": bytes(1 << 20)})).size
     request["value"] = bytes(FRAME_BYTES_MAX - rest + (1 << 20))
     received = await client.ask("$kv", request, seconds=3 * env.timeout)  # 16 MiB take a while
-    if (answer := received.get("value")) is not None and answer["ok"]:
+    if received.get("value") is not None and checked_kv_answer(received["value"])["ok"]:
         raise received.failure("no success for a command too large for AppendEntries", "ok true", "value")
     await expect_kv(client, None, "get", "k")
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple
 
 from conformance.harness.connection import Connection, Received
+from conformance.harness.peer.answers import checked_kv_answer, checked_raft_answer, is_map
 from conformance.harness.peer.peer import Peer
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import response_text
@@ -147,24 +148,15 @@ class Client:
             only = {"id": missing} if len(found) == len(ids) - 1 else {}
             received = await self.connection.receive("ASK_RES", **only)
             if received["id"] in ids:
-                found[received["id"]] = self._kv_answer_in(received)
+                found[received["id"]] = _kv_answer_in(received)
         return [found[id] for id in ids]
 
-    @staticmethod
-    def _kv_answer_in(received: Received) -> dict[str, Any]:
-        answer = received.get("value")
-        if not _is_map(answer) or not isinstance(answer.get("ok"), bool):
-            got = (
-                f"{received['code']}: {received.get('text')}"
-                if received.get("code") is not None
-                else repr(answer)
-            )
-            raise received.failure("a $kv reply that is a map with the key ok (KV-2)", got)
-        return answer
-
     async def raft(self, op: str, **rest: Any) -> Any:
-        """Send an operation such as "status" to the introspection actor `$raft`, and return the reply."""
-        return await self.value("$raft", {"op": op, **rest})
+        """Send an operation such as "status" to the introspection actor `$raft`, and return the reply.
+
+        A malformed reply fails the case (KV-3).
+        """
+        return checked_raft_answer(op, await self.value("$raft", {"op": op, **rest}))
 
     def send_change(self, add: Sequence[str] = (), remove: Sequence[str] = (), *, seconds: float = 10.0) -> int:
         """Ask the `$cluster` actor to add and remove voters, and return the request id without waiting."""
@@ -179,7 +171,7 @@ class Client:
         """Wait for the reply to the `$cluster` request `id`, and fail the case if it has no valid `result`."""
         received = await self.connection.receive("ASK_RES", id=id)
         answer = received.get("value")
-        if not _is_map(answer) or answer.get("result") not in ("done", "busy", "refused", "uncertain"):
+        if not is_map(answer) or answer.get("result") not in ("done", "busy", "refused", "uncertain"):
             got = received.get("text") or repr(answer)
             raise received.failure("a $cluster reply that is a map with the key result (spec/launch.md)", got)
         return answer
@@ -192,5 +184,7 @@ class Client:
         return found
 
 
-def _is_map(value: object) -> TypeGuard[dict[str, Any]]:
-    return isinstance(value, dict)
+def _kv_answer_in(received: Received) -> dict[str, Any]:
+    if received.get("code") is not None:
+        raise received.failure("a reply from $kv (KV-2)", f"{received['code']}: {received.get('text')}")
+    return checked_kv_answer(received.get("value"))

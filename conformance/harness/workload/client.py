@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from conformance.harness.peer.answers import checked_kv_answer
 from conformance.harness.peer.client import Client as ActorClient
 from conformance.harness.peer.peer import Peer
 from conformance.history.operation import Operation, request_of
@@ -94,9 +95,14 @@ class Client:
         return operation
 
     async def close(self) -> None:
-        """Close the client's connections to all nodes."""
-        await self._peer.close()
+        """Close the client's connections to all nodes. If cancelled, finish closing them first."""
         self._clients.clear()
+        closing = asyncio.create_task(self._peer.close())
+        try:
+            await asyncio.shield(closing)
+        except asyncio.CancelledError:  # another client has failed at the same time
+            await closing
+            raise
 
     def _choose(self) -> str:
         if self._favourite is not None and self._favourite in self._addresses:
@@ -142,20 +148,17 @@ class Client:
 
 
 def read_answer(said: Message) -> Answer:
-    """Interpret a response from `$kv`. The outcome is "unknown" if the response is malformed."""
+    """Interpret a response from `$kv`.
+
+    Raises:
+        ExpectationFailed: The answer is malformed.
+    """
     code = said.get("code")
     if code is not None:
         return Answer("failed" if code in NOT_HANDLED else "unknown", code=code)
-    match said.get("value"):
-        case {"ok": True, "value": value, "index": index, "term": term}:
-            return Answer("ok", value, _number(index), _number(term))
-        case {"ok": False, "definite": True, "code": str(why), "leader": leader}:
-            return Answer("failed", code=why, leader=leader if isinstance(leader, str) else None)
-        case {"ok": False, "leader": str(leader)}:
-            return Answer("unknown", leader=leader)
-        case _:
-            return Answer("unknown")
-
-
-def _number(value: object) -> int | None:
-    return value if isinstance(value, int) and not isinstance(value, bool) else None
+    answer = checked_kv_answer(said.get("value"))
+    if answer["ok"]:
+        return Answer("ok", answer["value"], answer["index"], answer["term"])
+    if answer["definite"]:
+        return Answer("failed", code=answer["code"], leader=answer["leader"])
+    return Answer("unknown", leader=answer["leader"])

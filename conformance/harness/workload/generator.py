@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
+from conformance.harness.tasks import task_group
 from conformance.harness.workload.session_client import REPLICATED, SessionClient
 from conformance.history.operation import Operation
 from conformance.history.plan import MIXES, Keys, Plan
@@ -80,7 +81,7 @@ async def run_workload(
             await client.close()
 
     seed = rng.random()
-    async with asyncio.TaskGroup() as group:
+    async with task_group() as group:
         for number in range(1, load.clients + 1):
             group.create_task(work(number))
     return done

@@ -48,6 +48,8 @@ class SessionClient(Client):
         else:
             response = await self._add(address, operation)
         if response is not None and response.status == "ok":
+            if type(response.value) is not int:
+                raise ExpectationFailed("a $counter to reply with an integer (KV-9)", repr(response.value))
             operation.outcome = "ok"
             operation.value = response.value or None  # as for a missing key of `$kv`
             operation.returned = self._now()
