@@ -1,11 +1,12 @@
-"""Check that the conformance suite kills each mutant in `suite.toml`.
+"""Check that the conformance suite kills each mutant in `suite.toml` or `tutorial.toml`.
 
-A mutant is a copy of the library with one deliberate bug. Each case that its entry names must fail, and must
-blame a rule that the mutant breaks.
+A mutant is a copy of the library, or of the tutorial's node, with one deliberate bug. Each case that its entry
+names must fail, and must blame a rule that the mutant breaks.
 
     python -m tests.mutants                     run all mutants, two at a time
     python -m tests.mutants --only 'vote-*'     run the mutants whose name matches
     python -m tests.mutants --sample 24         run a sample of quick mutants that varies with the commit
+    python -m tests.mutants --tutorial          run the mutants of the tutorial's node, at the level raft
     python -m tests.mutants --benign            check that harmless changes pass every case of their layer
     python -m tests.mutants --reference CMD     use CMD as the other implementation in mixed clusters
 
@@ -26,10 +27,12 @@ import shutil
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 
 from casty.cli.console import program
@@ -38,13 +41,15 @@ from conformance.case import Case, Layer
 from conformance.cases import load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
+from conformance.levels import Level
 from conformance.outcome import HarnessError, Outcome, State
 from conformance.settings import Settings
 from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
+from tests.mutants import tutorial
 from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
-from tests.mutants.table import SUITE, Mutant, broken_rules
+from tests.mutants.table import SUITE, TUTORIAL, Mutant, broken_rules
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
@@ -120,6 +125,7 @@ def main() -> int:
     """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="*", help="run only the mutants whose name matches this glob")
+    parser.add_argument("--tutorial", action="store_true", help="mutate the tutorial's node, not the library")
     parser.add_argument("--benign", action="store_true")
     parser.add_argument("--sample", type=int, metavar="N", help="run N mutants, spread over the table")
     parser.add_argument(
@@ -132,7 +138,7 @@ def main() -> int:
     parsed = parser.parse_args()
     chosen = [
         mutant
-        for mutant in load_mutants(SUITE)
+        for mutant in load_mutants(TUTORIAL if parsed.tutorial else SUITE)
         if fnmatchcase(mutant.name, parsed.only) and parsed.benign is not bool(mutant.killed_by)
     ]
     sample: int | None = parsed.sample
@@ -145,9 +151,11 @@ def main() -> int:
             )
     scale = time_scale()
     reference = tuple(shlex.split(parsed.reference))
+    build = build_tutorial_node if parsed.tutorial else build_casty_node
+    run_mutant = partial(run, scale=scale, reference=reference, build=build)
     results: list[Result] = []
     with ProcessPoolExecutor(parsed.jobs, initializer=_prepare_worker) as pool:
-        for result in pool.map(run, chosen, [scale] * len(chosen), [reference] * len(chosen)):
+        for result in pool.map(run_mutant, chosen):
             results.append(result)
             verdict = "SURVIVED" if result.wrong else ("killed" if result.mutant.killed_by else "harmless")
             shown = result.wrong or result.outcomes[:3]
@@ -168,24 +176,47 @@ def _prepare_worker() -> None:
     gc.freeze()
 
 
-def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) -> Result:
+def build_casty_node(mutant: Mutant, folder: Path) -> Settings:
+    """Write a mutated copy of the library into `folder`, and return the settings for testing its node."""
+    mutant.write_to(folder)
+    (folder / "node.py").write_text(PROGRAM, encoding="utf-8")
+    return Settings(
+        command=(sys.executable, str(folder / "node.py"), *NODE),
+        preload=REFERENCE_PRELOAD,
+        impl=f"casty with {mutant.name}",
+        caps=frozenset(CAPABILITIES),
+        expected_failures={},
+    )
+
+
+def build_tutorial_node(mutant: Mutant, folder: Path) -> Settings:
+    """Write a mutated copy of the tutorial's node into `folder`, and return the settings for testing it."""
+    return Settings(
+        command=(sys.executable, str(tutorial.write_node(folder, mutant))),
+        preload=tutorial.PRELOAD,
+        impl=f"tutorial with {mutant.name}",
+        level=Level.RAFT,
+        expected_failures={},
+    )
+
+
+def run(
+    mutant: Mutant,
+    scale: float,
+    reference: tuple[str, ...] = REFERENCE,
+    build: Callable[[Mutant, Path], Settings] = build_casty_node,
+) -> Result:
     """Build one mutant, and run the cases that must kill it or, if it is benign, that it must pass."""
     cases = load()
     began = time.monotonic()
     with ExitStack() as cleanup:
         folder = Path(tempfile.mkdtemp(prefix="conformance-mutant-"))
         cleanup.callback(shutil.rmtree, folder)
-        mutant.write_to(folder)
-        (folder / "node.py").write_text(PROGRAM, encoding="utf-8")
-        settings = Settings(
-            command=(sys.executable, str(folder / "node.py"), *NODE),
-            preload=REFERENCE_PRELOAD,
-            impl=f"casty with {mutant.name}",
-            caps=frozenset(CAPABILITIES),
+        settings = replace(
+            build(mutant, folder),
             out=folder / "results",
             seed=mutant.name,
             scale=scale,
-            expected_failures={},
             reference=reference if reference and shutil.which(reference[0]) else (),
         )
         layers = mutant.layers or (Layer.SCRIPTED,)
@@ -193,6 +224,7 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
             id
             for id, case in cases.items()
             if case.layer in layers and "nightly" not in case.tags and case.profile == "protocol"
+            if settings.level.includes(case.level)
         ]
         try:
             fork_server = ForkServer(settings.command, settings.preload, READY_SECONDS * scale)

@@ -1,7 +1,7 @@
 """The loader for the tables of mutants.
 
-`suite.toml` tests the conformance suite. `simulator.toml` tests the `core` simulator, and each other table
-tests the simulator that it is named after.
+`suite.toml` and `tutorial.toml` test the conformance suite. `simulator.toml` tests the `core` simulator, and
+each other table tests the simulator that it is named after.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from conformance.case import Case
 from tests.mutants.edits import LIBRARY, Edit, Library
 
 SUITE: Final = Path(__file__).with_name("suite.toml")
+TUTORIAL: Final = Path(__file__).with_name("tutorial.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
 REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
@@ -27,9 +28,10 @@ STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "Type
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A deliberate bug in the library.
+    """A deliberate bug in the library or in the tutorial's node.
 
-    In `suite.toml`, an entry without `killed_by` is instead a benign change, which every case must accept.
+    In the tables for the conformance suite, an entry without `killed_by` is instead a benign change, which
+    every case must accept.
     """
 
     name: str
@@ -60,13 +62,13 @@ class Mutant:
         found = re.search(rf"^.*\b({names})\b.*$", output, re.MULTILINE)
         return found[0].strip()[:200] if found else None
 
-    def changed(self) -> dict[Path, str]:
-        """Return the mutated source of each edited module, keyed by its path within `casty/`.
+    def changed(self, root: Path = LIBRARY) -> dict[Path, str]:
+        """Return the mutated source of each edited module, keyed by its path within the directory `root`.
 
         Raises:
             DriftError: An edit does not match the library exactly once.
         """
-        library = Library()
+        library = Library(root)
         paths = [library.change(edit) for edit in self.edits]
         return {path: library.source(path) for path in paths}
 

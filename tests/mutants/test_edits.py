@@ -10,7 +10,8 @@ import pytest
 
 from tests.mutants.edits import DriftError, Edit, Library, Location
 from tests.mutants.rename import renamed, update_addresses
-from tests.mutants.table import APPS, DEPLOYS, REFACTORINGS, SIMULATOR, SUITE, Mutant, load
+from tests.mutants.table import APPS, DEPLOYS, REFACTORINGS, SIMULATOR, SUITE, TUTORIAL, Mutant, load
+from tests.mutants.tutorial import write_node
 from tests.support import for_each
 
 ENTRIES = [mutant for table in (SUITE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS) for mutant in load(table)]
@@ -35,7 +36,17 @@ def code_at(place: Location) -> str:
 @pytest.mark.slow
 @for_each("mutant", ENTRIES, ids=lambda mutant: mutant.name)
 def test_every_mutant_applies_and_changes_the_code(mutant: Mutant) -> None:
-    library = Library()
+    apply_each_edit(mutant, Library())
+
+
+def test_every_mutant_of_the_tutorial_applies_and_changes_the_code(tmp_path: Path) -> None:
+    write_node(tmp_path)
+    for mutant in load(TUTORIAL):
+        apply_each_edit(mutant, Library(tmp_path))
+
+
+def apply_each_edit(mutant: Mutant, library: Library) -> None:
+    """Apply a mutant's edits, and assert that each one changes the code and leaves it valid."""
     for edit in mutant.edits:
         match = library.locate(edit)
         before = code_at(match.scope.place)

@@ -1,4 +1,4 @@
-"""Tests that `suite.toml` has a mutant for every testable rule and for every conformance case."""
+"""Tests that the tables have a mutant for every testable rule and for every conformance case."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from conformance.case import Layer
 from conformance.cases import load
 from conformance.levels import Level
 from conformance.suite import traceability
-from tests.mutants.table import SUITE, broken_rules
+from tests.mutants.table import SUITE, TUTORIAL, broken_rules
 from tests.mutants.table import load as load_mutants
 
-MUTANTS: Final = load_mutants(SUITE)
+MUTANTS: Final = [*load_mutants(SUITE), *load_mutants(TUTORIAL)]
 HARMFUL: Final = [mutant for mutant in MUTANTS if mutant.killed_by]
 BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
