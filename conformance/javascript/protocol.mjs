@@ -2,7 +2,9 @@
 
 export const VERSION = 2;
 export const IMPLEMENTATION = 'casty-js/0.1.0';
-export const CAPABILITIES = ['introspect', 'snapshot', 'prevote', 'checkquorum', 'reads', 'skip', 'members', 'actors'];
+export const CAPABILITIES = [
+  'introspect', 'snapshot', 'prevote', 'checkquorum', 'extensions', 'reads', 'skip', 'members', 'actors',
+];
 
 export const LIMITS = {
   frameBytes: 16_777_216,

@@ -31,7 +31,7 @@ from raft import Raft
 from values import Map, Refused, check_payload, check_value, decode
 from wire import RAFT, SIGNED, TYPES, Link, parse
 
-CAPABILITIES: Final = ["prevote", "checkquorum"]
+CAPABILITIES: Final = ["prevote", "checkquorum", "extensions"]
 ABOUT: Final = {"impl": "minimal/2", "protocol": VERSION, "caps": CAPABILITIES}
 ACTORS: Final = ["$echo", "$sleep", "$kv"]
 DEFAULTS: Final = {"n": "1", "heartbeat_ms": "300", "election_ms": "1000", "host": "127.0.0.1", "port": "0"}

@@ -18,7 +18,7 @@ SHOULD = "SHOULD"
 UNCHECKED = "unchecked"
 BACKGROUND = "background"
 _PARTS: Final = (
-    CORE, "snapshot", "reads", "replicas", "members", "actors", "light", "skip",
+    CORE, "extensions", "snapshot", "reads", "replicas", "members", "actors", "light", "skip",
     "mtls", "roles", "tls",
 )  # fmt: skip
 """The parts of the reading list, in order. A case belongs to the last part whose capability it needs."""
@@ -37,6 +37,7 @@ _SECTIONS: Final = {
     ("cluster.md", "Light clients"): "light",
     ("cluster.md", "Roles"): "roles",
     ("messaging.md", "Watches"): "actors",
+    ("messaging.md", "Extension values"): "extensions",
     ("raft.md", "Reads"): "reads",
     ("raft.md", "Snapshots"): "snapshot",
     ("raft.md", "Sequences"): BACKGROUND,

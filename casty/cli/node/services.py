@@ -37,6 +37,7 @@ CAPABILITIES = (
     "snapshot",
     "prevote",
     "checkquorum",
+    "extensions",
     "reads",
     "replicas",
     "skip",

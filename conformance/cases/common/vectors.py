@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.harness.vectors import Vector
 from conformance.outcome import ExpectationFailed
+from conformance.wire.msgpack_reader import read
 
 
 async def start_vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluster, Peer]:
@@ -22,6 +25,25 @@ async def start_vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[Scripted
     scripted.cluster_id = b"\xc1" * 16
     await scripted.follow(n2, entries(1), term=term)
     return scripted, n1
+
+
+def refusal_codes(env: CaseEnv, codes: Set[str]) -> frozenset[str]:
+    """Return the error codes with which the node may refuse a value that normally gets one of `codes`.
+
+    Without the capability `extensions`, a node may take any extension code for an unknown one (VALUE-13).
+    """
+    return frozenset(codes if env.settings.expects("extensions") else {*codes, "BAD_MESSAGE"})
+
+
+def has_extension_value(data: bytes) -> bool:
+    """Return whether there is a msgpack extension value anywhere in the encoded value `data`."""
+    nodes = [read(data)]
+    while nodes:
+        node = nodes.pop()
+        if node.kind == "ext":
+            return True
+        nodes += node.children
+    return False
 
 
 def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed:

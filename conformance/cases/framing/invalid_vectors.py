@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import FENCE_PING_ID
-from conformance.cases.common.vectors import expect_untouched, start_vector_cluster, with_vector
+from conformance.cases.common.vectors import expect_untouched, refusal_codes, start_vector_cluster, with_vector
 from conformance.harness.connection import Connection, Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import Vector, invalid
@@ -55,11 +55,14 @@ async def invalid_msgpack_has_no_effect(env: CaseEnv) -> None:
     why: depth can exhaust the stack, and announced lengths can exhaust the memory
     """
     scripted, n1 = await start_vector_cluster(env)
-    await expect_no_effect(n1.raft, invalid("msgpack"))
+    vectors = invalid("msgpack")
+    if not env.settings.expects("extensions"):  # the node need not look into extension values
+        vectors = [vector for vector in vectors if "VALUE-13" not in vector.rules]
+    await expect_no_effect(n1.raft, vectors)
     await expect_untouched(scripted)
 
 
-@case("F-19", "VALUE-2", "VALUE-4", "VALUE-6", "VALUE-7", "MSG-3", harm=Harm.SECURITY)
+@case("F-19", "VALUE-2", "VALUE-4", "VALUE-6", "VALUE-7", "VALUE-13", "MSG-3", harm=Harm.SECURITY)
 async def invalid_values_are_refused(env: CaseEnv) -> None:
     """An ask whose message cannot be decoded is answered with UNKNOWN_TYPE or BAD_MESSAGE.
 
@@ -81,6 +84,7 @@ async def invalid_values_are_refused(env: CaseEnv) -> None:
         n1.raft.send(replace(frame, name=b"$echo", payload=marked), detail="malformed")
         received = await n1.raft.receive("ASK_RES", "ERROR")
         codes = vector.codes | {"UNKNOWN_TYPE"} if b"shop." in frame.payload else vector.codes
+        codes = refusal_codes(env, codes)
         if received.get("code") not in codes or received.get("id", 1000 + at) != 1000 + at:
             wanted = f"an ASK_RES to {1000 + at} with {' or '.join(sorted(codes))}"
             raise with_vector(vector, received.failure(wanted, summary(received.message)))

@@ -7,7 +7,12 @@ from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import FENCE_PING_ID
-from conformance.cases.common.vectors import start_vector_cluster, with_vector
+from conformance.cases.common.vectors import (
+    has_extension_value,
+    refusal_codes,
+    start_vector_cluster,
+    with_vector,
+)
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import Vector, valid
@@ -15,6 +20,7 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import Message, decode
 from conformance.wire.msgpack_writer import Raw
+from conformance.wire.value import pack
 
 RESPONSE_KINDS: Final = {
     "LOOKUP_REQ": "LOOKUP_RES",
@@ -27,7 +33,7 @@ RESPONSE_KINDS: Final = {
 """The kind of response that each kind of request calls for."""
 
 
-async def expect_accepted(connection: Connection, vector: Vector) -> None:
+async def expect_accepted(env: CaseEnv, connection: Connection, vector: Vector) -> None:
     """Send a valid golden vector, and require the node to decode it and, if it is a request, to answer it."""
     frame = vector.frame
     assert frame is not None, vector.id
@@ -40,7 +46,7 @@ async def expect_accepted(connection: Connection, vector: Vector) -> None:
             connection.send_bytes(chunk, f"a piece of vector {vector.id}")
             await connection.drain()
     try:
-        await _expect_answer(connection, decoded)
+        await _expect_answer(env, connection, decoded)
         await connection.ping(FENCE_PING_ID)
     except ExpectationFailed as failure:
         raise with_vector(vector, failure) from None
@@ -49,7 +55,7 @@ async def expect_accepted(connection: Connection, vector: Vector) -> None:
             raise with_vector(vector, received.failure("no ERROR", summary(received.message)))
 
 
-async def _expect_answer(connection: Connection, decoded: Message) -> None:
+async def _expect_answer(env: CaseEnv, connection: Connection, decoded: Message) -> None:
     """Require the response that the message `decoded` calls for, if there is one."""
     if decoded.kind == "PING" and not decoded["pong"]:
         await connection.receive("PING", id=decoded["id"], pong=True)
@@ -57,7 +63,10 @@ async def _expect_answer(connection: Connection, decoded: Message) -> None:
         (await connection.receive("LOOKUP_RES", id=decoded["id"])).expect(found=False)
     elif decoded.kind == "ASK_REQ" and decoded.get("timeout_ms") != 0:  # a timeout of 0 needs no answer
         answer = await connection.receive("ASK_RES", id=decoded["id"])
-        if answer.get("code") != "UNKNOWN_TYPE":  # some vectors have unknown types
+        excuses = frozenset({"UNKNOWN_TYPE"})  # some vectors have unknown types
+        if has_extension_value(pack(decoded["message"])):
+            excuses = refusal_codes(env, excuses)
+        if answer.get("code") not in excuses:
             answer.expect(code="ACTOR_NOT_FOUND")
     elif decoded.kind in RESPONSE_KINDS and decoded.kind != "ASK_REQ":
         (await connection.receive(RESPONSE_KINDS[decoded.kind], seq=decoded["seq"])).expect(
@@ -79,7 +88,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     _, n1 = await start_vector_cluster(env)
     for vector in valid("frames", "control", "asking", "lookups"):
         if vector.uses_default_limits and "SESSION-8" not in vector.rules:  # these frames need a capability
-            await expect_accepted(n1.raft, vector)
+            await expect_accepted(env, n1.raft, vector)
 
 
 @case("F-12", "PAYLOAD-3", "PAYLOAD-4", harm=Harm.PROTOCOL)
@@ -95,7 +104,7 @@ async def msgpack_widths_are_equal(env: CaseEnv) -> None:
     _, n1 = await start_vector_cluster(env, term=6)
     for vector in valid("lookups", "control", "raft-votes", "asking"):
         if {"PAYLOAD-3", "PAYLOAD-4", "PAYLOAD-7"} & set(vector.rules) and vector.id != "VOTE-LARGEST":
-            await expect_accepted(n1.raft, vector)
+            await expect_accepted(env, n1.raft, vector)
     wide = {
         "cc": [b"\xcc\x05", b"\xcd\x00\x05", b"\xce" + bytes(3) + b"\x05", b"\xcf" + bytes(7) + b"\x05"],
         "d0": [b"\xd0\x05", b"\xd1\x00\x05", b"\xd2" + bytes(3) + b"\x05", b"\xd3" + bytes(7) + b"\x05"],
@@ -125,7 +134,7 @@ async def unknown_keys_are_ignored(env: CaseEnv) -> None:
     scripted, n1 = await start_vector_cluster(env, term=6)
     for vector in valid("lookups", "raft-append", "asking"):
         if "PAYLOAD-1" in vector.rules:
-            await expect_accepted(n1.raft, vector)
+            await expect_accepted(env, n1.raft, vector)
     _, n2 = scripted.peers
     beat = n2.append(6, (2, 1))
     later = {
@@ -164,7 +173,7 @@ async def valid_hellos_are_answered(env: CaseEnv) -> None:
     connection = await n1.dial(scripted.node.address, "n3")
     for vector in valid("meeting"):
         if not vector.is_hello:
-            await expect_accepted(connection, vector)
+            await expect_accepted(env, connection, vector)
 
 
 @case("F-18", "PAYLOAD-3", "TERM-2", harm=Harm.PROTOCOL)
@@ -181,4 +190,4 @@ async def every_valid_raft_request_is_answered(env: CaseEnv) -> None:
     for vector in sorted(
         chosen, key=lambda each: each.id == "VOTE-LARGEST"
     ):  # last: it raises the term to the maximum
-        await expect_accepted(n1.raft, vector)
+        await expect_accepted(env, n1.raft, vector)

@@ -8,6 +8,7 @@ from typing import Any
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_hello_refused, follow_n2, start_with_client
+from conformance.cases.common.vectors import refusal_codes
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import own_address
 from conformance.harness.node.process import stderr_excerpt
@@ -19,11 +20,17 @@ from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, EnumMember
 
 
-async def expect_unknown(client: Client, *values: Any) -> None:
-    """Send each value to the `$echo` actor as a message and as an ask, and require UNKNOWN_TYPE for the ask."""
+async def expect_unknown(env: CaseEnv, client: Client, *values: Any) -> None:
+    """Send each value to the `$echo` actor as a message and as an ask, and require the ask to be refused.
+
+    The code must be UNKNOWN_TYPE, or BAD_MESSAGE if the node need not support extension values.
+    """
+    codes = refusal_codes(env, {"UNKNOWN_TYPE"})
     for value in values:
         client.connection.send(message("ACTOR_MSG", "$echo", message=value))
-        (await client.ask("$echo", value)).expect(code="UNKNOWN_TYPE")
+        received = await client.ask("$echo", value)
+        if received.get("code") not in codes:
+            received.expect(code="UNKNOWN_TYPE")
 
 
 @case("T-01", "VALUE-2", harm=Harm.SECURITY)
@@ -41,6 +48,7 @@ async def message_runs_no_code(env: CaseEnv) -> None:
     touch = ["touch", str(made)]
     path = str(made)
     await expect_unknown(
+        env,
         client,
         Dataclass("subprocess:Popen", {"args": touch}),
         Dataclass("subprocess:run", {"args": touch}),
@@ -78,7 +86,7 @@ async def message_imports_no_module(env: CaseEnv) -> None:
     client = await scripted.client()
     modules = ("conformance_trap", "this", "__main__", "..conformance_trap", "./conformance_trap", str(trap))
     for module in modules:
-        await expect_unknown(client, Dataclass(f"{module}:Thing", {}), EnumMember(f"{module}:Thing", 1))
+        await expect_unknown(env, client, Dataclass(f"{module}:Thing", {}), EnumMember(f"{module}:Thing", 1))
     if made.exists():
         raise ExpectationFailed("no module to be imported for a message", "it was imported")
     if scripted.node.process.printed:
@@ -217,6 +225,6 @@ async def messages_are_not_logged(env: CaseEnv) -> None:
         client.connection.send(message("ACTOR_MSG", actor, message=secret))
         await client.ask(actor, secret)
     await client.ask("$kv", {"op": "put", "key": secret, "value": secret})
-    await expect_unknown(client, Dataclass("m:Unknown", {"password": secret}))
+    await expect_unknown(env, client, Dataclass("m:Unknown", {"password": secret}))
     if secret.encode() in (scripted.node.folder / "stderr.txt").read_bytes():
         raise ExpectationFailed("no values of messages on standard error", "the secret")

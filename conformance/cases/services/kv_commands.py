@@ -103,7 +103,8 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
     await expect_kv(client, True, "delete", "nil")
     await expect_kv(client, False, "delete", "nil")
     await expect_kv_error(client, "bad_request", {"op": "put", "key": "nan", "value": float("nan")})
-    await expect_kv_error(client, "bad_request", {"op": "put", "key": "big", "value": 2**64})
+    if env.settings.expects("extensions"):  # only the extension type bigint can hold this number
+        await expect_kv_error(client, "bad_request", {"op": "put", "key": "big", "value": 2**64})
     await expect_kv(client, None, "get", "nan")
 
 

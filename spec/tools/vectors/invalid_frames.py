@@ -154,6 +154,7 @@ MSGPACK = Group(
             pinging(x=deep_tuple(256)),
             "256 levels in the bodies of extension values in an unknown field are also too many",
             "PAYLOAD-6",
+            "VALUE-13",
         ),
         *(
             no_msgpack(
