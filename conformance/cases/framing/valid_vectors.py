@@ -146,12 +146,13 @@ async def unknown_keys_are_ignored(env: CaseEnv) -> None:
     (await n2.ask(replace(beat, fields={**beat.fields, **later}))).expect(success=True, match_index=2)
 
 
-@case("F-17", "HELLO-1", "HELLO-4", "HELLO-5", "PEER-7", "PAYLOAD-1", harm=Harm.PROTOCOL)
+@case("F-17", "HELLO-1", "HELLO-4", "HELLO-5", "HELLO-10", "PEER-7", "PAYLOAD-1", harm=Harm.PROTOCOL)
 async def valid_hellos_are_answered(env: CaseEnv) -> None:
     """A node answers each hello of the golden vectors in its lane, and accepts all peer lists.
 
     given: n3 runs
-    when: each hello of the vectors arrives on its own connection; then the peer lists arrive on one
+    when: each hello of the vectors arrives on its own connection, with or without the optional revision;
+        then the peer lists arrive on one
     expect: a hello in the same lane each time; no ERROR
     why: a node that refuses valid hellos finds no peers
     """
@@ -176,7 +177,7 @@ async def valid_hellos_are_answered(env: CaseEnv) -> None:
             await expect_accepted(env, connection, vector)
 
 
-@case("F-18", "PAYLOAD-3", "TERM-2", harm=Harm.PROTOCOL)
+@case("F-18", "PAYLOAD-3", "TERM-2", "SNAP-1", harm=Harm.PROTOCOL)
 async def every_valid_raft_request_is_answered(env: CaseEnv) -> None:
     """A node answers each Raft request of the golden vectors, with the request's seq and term.
 

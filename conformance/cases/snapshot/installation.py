@@ -54,6 +54,25 @@ async def snapshot_replaces_an_empty_state(env: CaseEnv) -> None:
     await expect_values(scripted, a=1, b="two", c=3)
 
 
+@case("S-75", "SNAP-15", "SNAP-4", level=Level.STRICT, harm=Harm.PROTOCOL)
+async def snapshot_is_installed_or_declined(env: CaseEnv) -> None:
+    """Every node answers its leader's snapshot truthfully, even without the capability `snapshot`.
+
+    given: n1, a follower, has entries up to 2
+    when: n2 sends a snapshot up to (20, 1)
+    expect: installed false and offset 0, and n1 still has entry 2; or installed true, and n1 accepts an entry
+        after (20, 1)
+    why: a leader counts a confirmed snapshot as stored, and takes a silent follower for dead
+    """
+    scripted, n2, _ = await follow_n2(env, entries(1))
+    received = (await n2.ask(snapshot_chunk(scripted, n2, (20, 1)))).expect(last_included_index=20)
+    if received["installed"]:
+        await scripted.replicate(n2, (20, 1), entries(1, first=21))
+    else:
+        received.expect(offset=0)
+        await scripted.replicate(n2, (2, 1), entries(1, first=3))
+
+
 @case("S-03", "SNAP-7", capabilities=INSPECTION)
 async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     """A snapshot that ends at or before the commit index changes nothing.
