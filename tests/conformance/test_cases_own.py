@@ -53,7 +53,7 @@ def part() -> list[str]:
     firsts: dict[str, Case] = {}
     for case in load().values():
         core = case.layer is Layer.SCRIPTED and Level.CORE.includes(case.level)
-        if core and not case.tools and not case.tags and case.seconds <= 60:
+        if core and not (case.tools | case.fault_tools) and not case.tags and case.seconds <= 60:
             firsts.setdefault(case.id[0], case)
     return [case.id for case in firsts.values()]
 

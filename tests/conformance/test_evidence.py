@@ -9,6 +9,7 @@ import xml.etree.ElementTree as ET
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from conformance._protocol import TIMEOUT_NOW
 from conformance.case import CaseFunction
 from conformance.cases import load
 from conformance.cases.common.steps import expect_no_victory, follow_n2
+from conformance.cases.election import leaders
 from conformance.harness import cluster as cluster_module
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
@@ -53,6 +55,26 @@ def test_slow_disk_case_is_inconclusive_if_no_node_syncs(tmp_path: Path) -> None
 
     outcome = outcome_of(run, tmp_path)
     assert outcome.state is State.INCONCLUSIVE and "no node synced" in outcome.reason
+
+
+@pytest.mark.needs("proc")
+@pytest.mark.parametrize(
+    ("name", "replacement", "state", "reason"),
+    [
+        ("GO_BUILD_INFO", b"\x7fELF", State.SKIP, "written in Go"),  # every executable now looks like Go
+        ("has_mapped", Mock(return_value=False), State.SKIP, "statically linked"),
+        ("GO_BUILD_INFO", leaders.GO_BUILD_INFO, State.INCOMPLETE, "no libfaketime"),
+    ],
+    ids=["go", "static", "python"],
+)
+def test_missing_libfaketime_matters_only_if_it_could_set_the_clock(
+    name: str, replacement: object, state: State, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leaders, "missing", Mock(return_value="no libfaketime"))
+    monkeypatch.setattr(leaders, name, replacement)
+    outcome = run_case(load()["E-26"], settings_for(casty(), tmp_path))
+    assert outcome.state is state
+    assert reason in outcome.reason
 
 
 @pytest.mark.parametrize("is_killed_later", [False, True])

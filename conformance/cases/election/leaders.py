@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import mmap
+import sys
 from pathlib import Path
+from typing import Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import next_heartbeats
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import has_mapped
-from conformance.harness.node.prerequisites import faketime
+from conformance.harness.node.node import Node
+from conformance.harness.node.prerequisites import faketime, missing
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
-from conformance.outcome import Unsupported
+from conformance.outcome import Incomplete, Skip, Unsupported
+
+FAKETIME: Final = ("faketime",)
+"""The cases declare this under `fault_tools`, so that they start without it and can tell if they apply."""
+GO_BUILD_INFO: Final = b"\xff Go buildinf:"
+"""The marker that Go's linker puts into every executable, even a stripped one."""
 
 
 async def _start_with_fake_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
@@ -19,18 +28,45 @@ async def _start_with_fake_clock(env: CaseEnv, *, eager: bool) -> tuple[Scripted
     The file holds an offset in seconds, such as "+3600". The monotonic clock is not affected.
 
     Raises:
-        Unsupported: The node does not load libfaketime, for example because it is statically linked.
+        Skip: libfaketime cannot control the node's clock, whether it is installed or not.
+        Incomplete: libfaketime could, but this machine lacks it.
     """
+    if reason := missing(frozenset(FAKETIME)):
+        if sys.platform == "linux":
+            _skip_if_clock_is_out_of_reach((await env.scripted()).node)
+        raise Incomplete(reason)
     clock = env.folder / "clock"
     clock.write_text("+0\n", encoding="ascii")
-    environment = {"LD_PRELOAD": faketime(), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
-    scripted = await env.scripted(eager=eager, environment=environment | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    environment = {
+        "LD_PRELOAD": faketime(),
+        "FAKETIME_TIMESTAMP_FILE": str(clock),
+        "FAKETIME_NO_CACHE": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        # By default, libfaketime makes a JVM's timed waits, such as Object.wait, return at once.
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
+    scripted = await env.scripted(eager=eager, environment=environment)
+    _skip_if_clock_is_out_of_reach(scripted.node)
     if not has_mapped(scripted.node, "faketime"):
-        raise Unsupported("the node does not load libfaketime, so the suite cannot set its wall clock")
+        raise Unsupported("the node ignores LD_PRELOAD, so the suite cannot set its wall clock")
     return scripted, clock
 
 
-@case("E-26", "ELECT-4", harm=Harm.LIVENESS, tools=("faketime",))
+def _skip_if_clock_is_out_of_reach(node: Node) -> None:
+    """Raise `Skip` if a running node does not read the time through a shared C library."""
+    consequence = "so libfaketime cannot set its wall clock"
+    if not has_mapped(node, ".so"):
+        raise Skip(f"the node is statically linked, {consequence}")
+    with (
+        Path(f"/proc/{node.process.pid}/exe").open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as executable,
+    ):
+        # A Go program may load libfaketime, but never calls it, so it would pass without being tested.
+        if executable.find(GO_BUILD_INFO) >= 0:
+            raise Skip(f"the node is written in Go, which gets the time from the kernel, {consequence}")
+
+
+@case("E-26", "ELECT-4", harm=Harm.LIVENESS, fault_tools=FAKETIME)
 async def wall_clock_has_no_effect(env: CaseEnv) -> None:
     """Wall clock jumps do not delay or trigger elections, or interrupt heartbeats.
 
@@ -56,7 +92,7 @@ async def wall_clock_has_no_effect(env: CaseEnv) -> None:
     n2.requests.expect_none("VOTE_REQUEST")
 
 
-@case("E-52", "ELECT-4", "PREVOTE-2", harm=Harm.LIVENESS, capabilities=("prevote",), tools=("faketime",))
+@case("E-52", "ELECT-4", "PREVOTE-2", harm=Harm.LIVENESS, capabilities=("prevote",), fault_tools=FAKETIME)
 async def wall_clock_does_not_expire_the_leader(env: CaseEnv) -> None:
     """A follower does not use the wall clock to measure how long its leader has been silent.
 
