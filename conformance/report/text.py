@@ -268,4 +268,6 @@ def _paragraph(name: str, text: str, width: int, *, hanging_indent: int = 0) -> 
 
 def _requirements(case: Case) -> str:
     needs = sorted(case.capabilities) + sorted(case.tools | case.fault_tools) + sorted(case.tags)
+    if case.needs_reference:
+        needs.append("--reference")
     return f"; needs {', '.join(needs)}" if needs else ""

@@ -16,7 +16,7 @@ import psutil
 
 from conformance.harness.node.node import Node
 from conformance.harness.node.strace_log import paths_in
-from conformance.outcome import HarnessError, Incomplete, Skip
+from conformance.outcome import HarnessError, Incomplete, Unsupported
 
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
@@ -216,7 +216,7 @@ def flip_bit_in(folder: str | Path, mark: bytes) -> Path:
     """Corrupt a file in `folder` by flipping one bit of the first occurrence of `mark`, and return its path.
 
     Raises:
-        Skip: No file contains `mark`, presumably because the node compresses or encodes its data.
+        Unsupported: No file contains `mark`, presumably because the node compresses or encodes its data.
     """
     for path in files(folder):
         data = bytearray(path.read_bytes())
@@ -225,4 +225,6 @@ def flip_bit_in(folder: str | Path, mark: bytes) -> Path:
             data[at + len(mark) // 2] ^= 0x10
             path.write_bytes(data)
             return path
-    raise Skip("no file in the data directory contains a command's bytes verbatim")
+    raise Unsupported(
+        "no file contains a command's bytes verbatim, so the suite cannot find the entry to damage"
+    )
