@@ -96,7 +96,7 @@ def test_run_exits_with_the_status_of_its_worst_case(tmp_path: Path, name: str, 
     assert ended.status == ("FAIL" in states.values()), ended.err
     assert {id: outcome_of(tmp_path, id)["state"] for id in states} == states
     for id, state in states.items():
-        assert (f"FAIL {id} core" in ended.out) == (state == "FAIL")
+        assert (f"FAIL {id} raft" in ended.out) == (state == "FAIL")
 
 
 def scale_for(node: list[str]) -> str:
