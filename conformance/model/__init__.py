@@ -14,6 +14,7 @@ random *steps* such as "a leader sends entries" or "the power fails".
 - `plan` generates plans, and shrinks those that fail.
 - `cluster` starts the node and connects the simulated peers to it.
 - `cluster_history` makes up the other leaders and their logs.
+- `follower` answers the node's requests while it is the leader.
 - `trial` passes the node's messages to the model.
 - `steps` implements each kind of step.
 - `search` runs trials until one fails or the budget is spent.

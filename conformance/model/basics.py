@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
+from collections.abc import Collection, Generator
 from functools import lru_cache
 
+from conformance.harness.connection import Received
+from conformance.outcome import blaming
+from conformance.wire.describe import summary
 from conformance.wire.message import Configuration, Entry, Server, decode_configuration
 
 type Log = tuple[Entry, ...]
@@ -39,6 +43,19 @@ def require_equal(got: object, wanted: object, rule: str, what: str) -> None:
     """Raise a `Violation` of `rule` unless `got` equals `wanted`. `what` names the value."""
     if got != wanted:
         raise Violation(rule, f"{what} to be {wanted!r}", got=repr(got))
+
+
+@contextlib.contextmanager
+def checking(received: Received) -> Generator[None]:
+    """Convert a `Violation` in the block into an `ExpectationFailed` that points to the message `received`."""
+    try:
+        yield
+    except Violation as broken:
+        got = broken.got or summary(received.message)
+        failure = received.failure(broken.expected, got, broken.field)
+        failure.is_safety_violation = True  # the model allows for any delay of the suite
+        with blaming(broken.rule):
+            raise failure from None
 
 
 def term_at(log: Log, index: int) -> int | None:

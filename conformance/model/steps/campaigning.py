@@ -7,10 +7,10 @@ from collections.abc import Collection, Sequence
 
 from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
-from conformance.model.basics import configuration, format_servers, is_quorum, require, voting_servers
+from conformance.model.basics import checking, configuration, format_servers, is_quorum, require, voting_servers
 from conformance.model.plan import Choices
 from conformance.model.steps import crashing, following
-from conformance.model.trial import PendingResponse, Trial, checking
+from conformance.model.trial import PendingResponse, Trial
 from conformance.wire.message import Server, message
 
 

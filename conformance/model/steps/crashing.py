@@ -11,11 +11,11 @@ from zlib import crc32
 from conformance.harness.node.disk import SECTOR, files, has_io_uring, torn
 from conformance.harness.node.power_cut import complete, power_cuts, restore
 from conformance.harness.peer.peer import Peer
-from conformance.model.basics import Log, common_prefix, merge_entries, require
+from conformance.model.basics import Log, checking, common_prefix, merge_entries, require
 from conformance.model.machine import StateMachine
 from conformance.model.plan import Choices
 from conformance.model.steps import following
-from conformance.model.trial import Trial, checking
+from conformance.model.trial import Trial
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.trace.record import Marked
 from conformance.wire.message import Entry, Message, message

@@ -8,19 +8,15 @@ from functools import partial
 from typing import Any
 
 from conformance._protocol import INFLIGHT_BYTES_MAX
-from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import (
-    Log,
     all_servers,
     common_prefix,
     configuration,
     format_members,
     format_servers,
     is_quorum,
-    merge_entries,
     require,
-    term_at,
 )
 from conformance.model.clients import ClientRequest
 from conformance.model.cluster_history import KEYS, large_entries
@@ -36,7 +32,7 @@ from conformance.model.steps.crashing import (
     send_heartbeat,
     start,
 )
-from conformance.model.trial import Follower, PendingResponse, Trial, checking
+from conformance.model.trial import PendingResponse, Trial
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import value_text
 
@@ -61,83 +57,24 @@ async def lead(trial: Trial, choices: Choices) -> Leadership:
     return trial.leadership
 
 
-def _conflict_hints(log: Log, prev: int) -> dict[str, int]:
-    """Return the hints with which a follower that has `log` rejects a request that follows index `prev`."""
-    term = term_at(log, prev)
-    if term is None:
-        return {"conflict_index": len(log) + 1}
-    return {"conflict_term": term, "conflict_index": [entry.term for entry in log].index(term) + 1}
-
-
-def _reply(trial: Trial, leadership: Leadership, peer: Peer, *, is_partial: bool = False) -> dict[str, Any]:
-    """Have `peer` answer its oldest pending request correctly, and return the response's fields.
-
-    With `is_partial`, it acknowledges all but the last entry, and the request remains pending (APPEND-8).
-    """
-    follower = trial.follower(peer)
-    number, request = follower.open.pop(0)
-    if request.kind == "INSTALL_SNAPSHOT_REQ":
-        fields = _receive_chunk(trial, leadership, follower, request)
-        leadership.on_answer(peer.server, number, request["last_included_index"] * fields["installed"])
-    elif term_at(follower.log, prev := request["prev_log_index"]) != request["prev_log_term"]:
-        has_hints = Choices(trial.plan.seed, peer.node_id).chance("hints", 0.7)
-        fields = {
-            "success": False,
-            "match_index": 0,
-            **(_conflict_hints(follower.log, prev) if has_hints else {}),
-        }
-        leadership.on_answer(peer.server, number)
-    else:
-        follower.log = merge_entries(follower.log, prev, tuple(request["entries"]))
-        end = prev + len(request["entries"])
-        if is_partial and end > leadership.match[peer.server]:  # APPEND-8
-            end = max(leadership.match[peer.server], end - 1)
-            follower.open.insert(0, (number, request))
-        fields = {"success": True, "match_index": end}
-        follower.last_answer = request, fields
-        leadership.on_answer(peer.server, number, end)
-        leadership.known_commit[peer.server] = max(
-            leadership.known_commit[peer.server], min(end, request["leader_commit"])
-        )
-    peer.answer(request, **fields)
-    return fields
-
-
-def _receive_chunk(
-    trial: Trial, leadership: Leadership, follower: Follower, request: Received
-) -> dict[str, Any]:
-    """Check a snapshot chunk from the leader, store it in `follower`, and return the response's fields."""
-    index = request["last_included_index"]
-    part = follower.snapshot[1]
-    part = part if follower.snapshot[0] == request["checksum"] else b""
-    is_wanted = request["offset"] == len(part)
-    part += request["data"] * is_wanted
-    with checking(request):
-        leadership.check_chunk(request.message, part * is_wanted)
-        require(len(part) <= request["size"], "SNAP-3", "no more bytes than its size", "size")
-    is_installed = is_wanted and request["done"]
-    follower.snapshot = (0, b"") if is_installed else (request["checksum"], part)
-    if is_installed and common_prefix(follower.log, trial.server.log) < index:
-        follower.log = trial.server.log[:index]
-    return {"last_included_index": index, "offset": len(part), "installed": is_installed}
-
-
-def _reply_to_all(trial: Trial, leadership: Leadership, peers: Sequence[Peer]) -> bool:
+def _respond_to_all(trial: Trial, peers: Sequence[Peer]) -> bool:
     """Have `peers` respond to all their pending requests, and return whether there were any."""
-    return bool(
-        [_reply(trial, leadership, peer) for peer in peers for _ in range(len(trial.follower(peer).open))]
-    )
+    followers = [trial.follower(peer) for peer in peers]
+    had_requests = any(follower.pending for follower in followers)
+    for follower in followers:
+        follower.respond_to_all()
+    return had_requests
 
 
 async def follower_responds(trial: Trial, choices: Choices) -> None:
     """Have one follower respond to some or all of its pending requests, or to part of one."""
-    leadership = await lead(trial, choices)
+    await lead(trial, choices)
     peer = choices.pick("follower", *trial.peers)
     for _ in range(choices.pick("answers", 1, 1, 2, 99)):
-        if trial.follower(peer).open:
+        if trial.follower(peer).pending:
             is_partial = choices.chance("partial", 0.2)
-            request = trial.follower(peer).open[0][1].message
-            fields = _reply(trial, leadership, peer, is_partial=is_partial)
+            request = trial.follower(peer).pending[0][1].message
+            fields = trial.follower(peer).respond(is_partial=is_partial)
             trial.record(f"{peer.node_id} answers {value_text(fields)} to", request)
             trial.server.events.append("partial answer" if is_partial else "answer")
             if is_partial:
@@ -155,9 +92,11 @@ async def invalid_acknowledgment(trial: Trial, choices: Choices) -> None:
     flaw = choices.pick("flaw", "of an earlier term", "with an unknown seq", "for unsent entries", "again")
     for peer in choices.shuffled("followers", trial.peers)[: choices.pick("how many", 1, 9)]:
         follower = trial.follower(peer)
-        appends = [each for each in follower.open if each[1].kind == "APPEND_ENTRIES_REQ"]
-        if flaw == "again" and follower.last_answer is not None:
-            peer.answer(follower.last_answer[0], **follower.last_answer[1])
+        appends = [each for each in follower.pending if each[1].kind == "APPEND_ENTRIES_REQ"]
+        acknowledgments = [(request, fields) for request, fields in follower.responses if fields.get("success")]
+        if flaw == "again" and acknowledgments:
+            request, fields = acknowledgments[-1]
+            peer.answer(request, **fields)
         elif flaw != "again" and appends:
             number, request = appends[-1]
             claim = request["prev_log_index"] + len(request["entries"])
@@ -240,12 +179,12 @@ async def _serve(
         positions = {
             (peer, each.get("prev_log_index"), each.get("offset"))
             for peer in group
-            for _, each in trial.follower(peer).open
+            for _, each in trial.follower(peer).pending
         }
         if not positions <= tried:  # a leader may go back by one entry, or send one chunk, per heartbeat
             began = time.monotonic()
             tried = tried | positions
-        if not _reply_to_all(trial, leadership, group) and (trial.may_step_down or awaited[0] == "COMMIT-1"):
+        if not _respond_to_all(trial, group) and (trial.may_step_down or awaited[0] == "COMMIT-1"):
             await trial.inspect()
         if (awaited := _pending_work(trial, leadership, group)) is not None:
             await trial.wait_for(awaited, began)
@@ -458,7 +397,7 @@ async def _retry_until_served(
         asks.append(await _ask(trial, actor, request()))
         await _serve(trial, leadership, group := _responding_peers(trial, choices, bare_quorum=bare_quorum))
         if trial.leadership is leadership and not asks[-1].has_succeeded:
-            _reply_to_all(trial, leadership, group)  # otherwise it steps down, which would hide a stuck state
+            _respond_to_all(trial, group)  # otherwise it steps down, which would hide a stuck state
         pause = min(0.02 * len(asks), trial.cluster.election_seconds / 3)
         await trial.read_for(pause, lambda: any(ask.has_succeeded for ask in asks))
         if any(ask.has_succeeded for ask in asks):
@@ -495,7 +434,7 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
         return ask.answer is None and server.commit <= len(old)
 
     while is_pending():
-        if _reply_to_all(trial, leadership, group) or not group:
+        if _respond_to_all(trial, group) or not group:
             await trial.inspect()
         if is_pending():
             await trial.wait_for(("COMMIT-4", f"an answer to {value_text(ask.request)}"), began)
@@ -539,7 +478,7 @@ async def slow_follower(trial: Trial, choices: Choices) -> None:
         await _serve(trial, leadership, group)
         await compact(trial, choices)
         trial.record(f"{late[0].node_id} answers its requests")
-        _reply_to_all(trial, leadership, late)
+        _respond_to_all(trial, late)
         await trial.fence()
     await _serve(trial, leadership, late)
     trial.server.events.append("slow follower")
@@ -646,13 +585,13 @@ async def _reconnect(trial: Trial, peer: Peer, loss: str) -> None:
     trial.record(f"{peer.node_id} loses its {loss}, and connects again")
     await trial.fence(trial.cluster.connection_to(peer))
     if trial.leadership is not None:
-        trial.follower(peer).open.clear()
-        trial.follower(peer).last_answer = None
+        trial.follower(peer).pending.clear()
+        trial.follower(peer).responses.clear()
     if peer.server == trial.server.leader:
         trial.allow_fast_failover()
     await trial.cluster.reconnect(peer, loss)
     if trial.leadership is not None and loss == "disk":
-        trial.followers[peer.server] = Follower(())
+        trial.add_follower(peer, ())
     trial.server.events.append(f"peer lost its {loss}")
     await trial.fence(trial.cluster.connection_to(peer))
 
@@ -672,7 +611,7 @@ async def check_quorum(trial: Trial, choices: Choices) -> None:
     began = time.monotonic()
     trial.record(f"only {format_servers([peer.server for peer in few])} answer")
     while server.role == "leader" and members == configuration(server.log) and not leadership.is_removed:
-        _reply_to_all(trial, leadership, few)
+        _respond_to_all(trial, few)
         await trial.wait_for(
             ("LEADER-4", f"the node to step down as leader of {format_members(members)}"), began
         )
@@ -698,9 +637,9 @@ async def _check_stays_leader(trial: Trial, leadership: Leadership, group: Seque
         return
     is_enough = is_quorum(members, {server.me, *(peer.server for peer in group)})
     while is_enough and server.role == "leader" and (now := time.monotonic()) < end:
-        is_fresh = all(trial.follower(peer).open for peer in group)
+        is_fresh = all(trial.follower(peer).pending for peer in group)
         if is_fresh:
-            _reply_to_all(trial, leadership, group)
+            _respond_to_all(trial, group)
             await trial.fence()
         await trial.inspect()
         is_late = time.monotonic() - heard > 1.5 * election
