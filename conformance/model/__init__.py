@@ -19,6 +19,10 @@ random *steps* such as "a leader sends entries" or "the power fails".
 - `steps` implements each kind of step.
 - `search` runs trials until one fails or the budget is spent.
 
+A *basic* trial keeps to Figure 2 of the Raft paper, which is all that the level `raft` requires. Other trials
+start an election with TIMEOUT_NOW, and read a leader's log through a learner. A basic trial has neither, so it
+lets the node's timer expire, and learns the log from the requests to ordinary followers.
+
 We do not use Hypothesis. It requires the same choices to lead to the same state and reports anything else as a
 flaky test, but a real process behaves differently in each run. Its shrinker also expects hundreds of cheap
 attempts, whereas each attempt here starts a process.

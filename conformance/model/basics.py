@@ -7,7 +7,6 @@ from collections.abc import Collection, Generator
 from functools import lru_cache
 
 from conformance.harness.connection import Received
-from conformance.outcome import blaming
 from conformance.wire.describe import summary
 from conformance.wire.message import Configuration, Entry, Server, decode_configuration
 
@@ -23,14 +22,18 @@ class Violation(Exception):
         expected: The correct behavior, as a phrase that follows the word "expected".
         field: The name of the incorrect field in the node's message, or an empty string.
         got: What the node did instead, or an empty string if its message shows that.
+        alternatives: The ids of other rules whose violation would look the same.
     """
 
-    def __init__(self, rule: str, expected: str, *, field: str = "", got: str = "") -> None:
+    def __init__(
+        self, rule: str, expected: str, *, field: str = "", got: str = "", alternatives: tuple[str, ...] = ()
+    ) -> None:
         super().__init__(f"{rule}: expected {expected}")
         self.rule = rule
         self.expected = expected
         self.field = field
         self.got = got
+        self.alternatives = alternatives
 
 
 def require(holds: object, rule: str, expected: str, field: str = "") -> None:
@@ -54,8 +57,11 @@ def checking(received: Received) -> Generator[None]:
         got = broken.got or summary(received.message)
         failure = received.failure(broken.expected, got, broken.field)
         failure.is_safety_violation = True  # the model allows for any delay of the suite
-        with blaming(broken.rule):
-            raise failure from None
+        if broken.alternatives:
+            failure.candidates = (broken.rule, *broken.alternatives)
+        else:
+            failure.rules = (broken.rule,)
+        raise failure from None
 
 
 def term_at(log: Log, index: int) -> int | None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from conformance.model.basics import Log, all_servers, configuration, require, require_equal
+from conformance.model.basics import Log, all_servers, common_prefix, configuration, require, require_equal
 from conformance.model.leader import Leadership, Read
 from conformance.model.machine import StateMachine, read_command
 from conformance.model.server import RaftServer
@@ -28,6 +29,8 @@ class ClientRequest:
     read: Read | None = None
     """The state of the request if it is a read that bypasses the log, and otherwise None."""
     answer: dict[str, Any] | None = None
+    sent_log: Log = ()
+    """The leader's log up to the entry for this request, once it has sent that entry to a follower."""
 
     @property
     def has_succeeded(self) -> bool:
@@ -49,6 +52,29 @@ class ClientRequest:
     def is_appended(self, log: Log) -> bool:
         """Return whether `log` contains an entry for this request."""
         return any(map(self.is_in, log[self.after :]))
+
+
+def record_command(server: RaftServer, index: int, asks: Iterable[ClientRequest]) -> None:
+    """Find the request that the leader's new entry at `index` serves, if it holds a `$kv` write.
+
+    Args:
+        server: The model of the leader, whose log has the entry.
+        index: The index of the entry.
+        asks: The requests that the node has neither completed nor refused.
+
+    Raises:
+        Violation: In a basic trial, the write is not one of `asks`, or the log has it already.
+    """
+    entry = server.log[index - 1]
+    command = read_command(entry.data) if entry.kind == "command" else None
+    if not is_dict(command) or command.get("op") in (None, "get"):
+        return
+    for ask in asks:
+        if not ask.sent_log and ask.after < index and ask.is_in(entry):
+            ask.sent_log = server.log[:index]
+            return
+    expected = f"entry {index} to hold a command that a client is waiting for, and only once"
+    require(not server.is_basic, "COMMIT-4", expected, "entries")
 
 
 def is_ahead_of_model(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> bool:
@@ -74,9 +100,12 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
             require(is_right, "MEMBERS-7", "done only after the requested configuration is committed")
             server.events.append("change done")
     elif "index" not in answer:
-        is_unique = ask.request["op"] != "get"
-        if ask.is_command and is_unique and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
-            require(not ask.is_appended(server.log), "COMMIT-4", "no failure, because the command is appended")
+        if ask.sent_log and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
+            # Another server may still commit the entry after the node has removed it from its own log.
+            committed = server.log[: server.commit_max]
+            is_superseded = common_prefix(ask.sent_log, committed) < min(len(ask.sent_log), len(committed))
+            expected = f"no definite failure, because entry {len(ask.sent_log)} holds the command"
+            require(is_superseded, "COMMIT-4", expected)
     elif ask.leadership is None:
         rule = "READ-3" if ask.request["op"] in ("get", "read") else "KV-2"
         require(False, rule, "a rejection, because the node is not the leader")

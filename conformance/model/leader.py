@@ -13,6 +13,7 @@ from zlib import crc32
 
 from conformance._protocol import BATCH_BYTES_MAX
 from conformance.model.basics import (
+    Violation,
     all_servers,
     configuration,
     configuration_index,
@@ -52,6 +53,9 @@ class Leadership:
         self.term = server.term
         self.first = len(server.log) + 1
         """The index of the no-op entry with which the leader starts its term."""
+        self.last_index_min = self.first
+        """A lower bound on the leader's last index. It exceeds the model's log while entries are unknown."""
+        self._inherited_commit = server.commit
         self.requests = 0
         """The number of requests that the leader has sent. The model numbers them from 1 as they arrive."""
         self.match = Counter[Server]()
@@ -111,6 +115,8 @@ class Leadership:
         Only entries of the leader's own term are committed by counting replicas (COMMIT-1).
         """
         server = self.server
+        if server.term != self.term:
+            return
         for index in range(max(self.first, server.commit_max + 1), len(server.log) + 1):
             if self._is_quorum([each for each, match in self.match.items() if match >= index]):
                 server.commit_max = index
@@ -124,7 +130,8 @@ class Leadership:
     def check_commit(self, index: int, field: str = "") -> None:
         """Check the leader's claim, made in the message field `field`, that `index` is committed."""
         server = self.server
-        index = min(index, len(server.log))
+        if not server.is_basic:  # a sole voter commits entries that the model has not seen
+            index = min(index, len(server.log))
         if index > server.commit_max:
             members = configuration(server.log)
             have = {server.me, *(each for each, match in self.match.items() if match >= index)}
@@ -142,20 +149,30 @@ class Leadership:
     def check_append(self, request: Message) -> None:
         """Check an AppendEntries request from the leader, and add its new entries to the model's log.
 
-        The model must already know the log up to the request's `prev_log_index`.
+        If the model does not know the log up to `prev_log_index`, it learns nothing from the request. Every
+        follower rejects such a request, so the leader has to send the entries again.
         """
         server = self.server
         prev = request["prev_log_index"]
         entries = request["entries"]
-        term = term_at(server.log, prev)
+        end = prev + len(entries)
+        is_known = prev <= len(server.log)
+        term = term_at(server.log, prev) if is_known else self.term
         require(request["prev_log_term"] == term, "LEADER-3", f"term {term} at index {prev}", "prev_log_term")
-        size = sum(len(entry.data) for entry in entries)
-        require(len(entries) < 2 or size <= BATCH_BYTES_MAX, "LEADER-8", "at most batch_bytes_max of entries")
-        for index, entry in enumerate(entries, prev + 1):
+        if len(entries) > 1 and not server.is_basic:
+            size = sum(len(entry.data) for entry in entries)
+            require(size <= BATCH_BYTES_MAX, "LEADER-8", "at most batch_bytes_max of entries")
+        self.last_index_min = max(self.last_index_min, end)
+        for index, entry in enumerate(entries if is_known else (), prev + 1):
             if index > len(server.log):
                 self._append(entry)
             require(entry == server.log[index - 1], "LEADER-3", f"entry {index} to be unchanged", "entries")
         self.check_commit(request["leader_commit"], "leader_commit")
+        # A leader need not announce more than this request lets the follower commit.
+        commit_min = min(self._inherited_commit, end)
+        if request["leader_commit"] < commit_min:
+            expected = f"leader_commit {commit_min} or more, because it knew that entry to be committed"
+            raise Violation("APPEND-5", expected, field="leader_commit", alternatives=("LEADER-1",))
 
     def _append(self, entry: Entry) -> None:
         server = self.server

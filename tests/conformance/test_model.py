@@ -20,12 +20,29 @@ from hypothesis import strategies as st
 import conformance
 from casty.cli.node.services import CAPABILITIES
 from conformance.cases import load
-from conformance.cases.model.scenarios import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
+from conformance.cases.model.scenarios import (
+    BASIC_CAMPAIGNING,
+    BASIC_FOLLOWING,
+    BASIC_LEADING,
+    CAMPAIGNING,
+    FOLLOWING,
+    LEADING,
+    TIMERS,
+)
 from conformance.model.basics import Log, Violation, is_quorum, merge_entries
-from conformance.model.clients import ClientRequest, check_answer
+from conformance.model.clients import ClientRequest, check_answer, record_command
 from conformance.model.leader import Leadership
 from conformance.model.machine import StateMachine
-from conformance.model.plan import EXPENSIVE_KINDS, FOLLOW_UPS, Choices, Plan, Step, draw, shrink
+from conformance.model.plan import (
+    BASIC_FOLLOW_UPS,
+    EXPENSIVE_KINDS,
+    FOLLOW_UPS,
+    Choices,
+    Plan,
+    Step,
+    draw,
+    shrink,
+)
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS, Kind
@@ -95,6 +112,48 @@ def test_a_wrong_grant_breaks_one_rule(
     )
     grant = message("answer", "n1", term=max(2, term), request_term=term, vote_granted=True)
     assert broken(lambda: server.on_vote_request(N2, request, grant)) == rule
+
+
+@pytest.mark.parametrize(("is_granted", "rule"), [(False, ""), (True, "VOTE-2")])
+def test_late_vote_request_of_the_node_explains_a_denial_but_not_a_grant(is_granted: bool, rule: str) -> None:
+    """[VOTE-2] A node that may time out can have voted for itself before the model hears of its election."""
+    server = replace(follower(2), is_basic=True, may_time_out=True)
+    request = message("vote", "n2", term=3, last_log_index=2, last_log_term=2, members=SERVERS[:4])
+    server.on_vote_request(N2, request, answer(3, vote_granted=is_granted))
+    assert broken(server.on_own_vote) == rule
+
+
+@pytest.mark.parametrize(
+    ("prev", "prev_term", "commit", "rule"),
+    [
+        (2, 1, 2, ""),
+        (3, 2, 2, ""),  # after the no-op, which the model has not seen
+        (1, 1, 1, ""),  # the request cannot commit more than entry 1
+        (3, 1, 2, "LEADER-3"),
+        (2, 1, 1, "APPEND-5"),
+        (3, 2, 3, "COMMIT-1"),
+    ],
+)
+def test_first_heartbeat_of_a_leader_may_only_have_fields_that_figure_2_allows(
+    prev: int, prev_term: int, commit: int, rule: str
+) -> None:
+    server = replace(follower(1), is_basic=True, votes={N1, N2, N3}, commit=2, commit_max=2)
+    fields = {"prev_log_index": prev, "prev_log_term": prev_term, "entries": (), "leader_commit": commit}
+    assert broken(lambda: Leadership(server).check_append(message("append", "n1", **fields))) == rule
+
+
+@pytest.mark.parametrize(("commit", "rule"), [(1, "COMMIT-4"), (2, "")])
+def test_overwritten_command_has_definitely_failed_only_once_its_replacement_is_committed(
+    commit: int, rule: str
+) -> None:
+    """[COMMIT-4] Until then, a follower that has the command can become leader and commit it."""
+    command = {"op": "put", "key": "a", "value": 1}
+    server = replace(follower(), is_basic=True, log=(FIRST, Entry(2, "command", pack(command))))
+    ask = ClientRequest("$kv", command, None, 1)
+    record_command(server, 2, [ask])
+    assert broken(lambda: record_command(server, 2, [ask])) == "COMMIT-4", "a command is appended only once"
+    server = replace(server, log=(FIRST, *log_of(3)), commit_max=commit)
+    assert broken(lambda: check_answer(server, ask, {"ok": False, "definite": True})) == rule
 
 
 @pytest.mark.parametrize(("offset", "wanted", "rule"), [(0, 1, ""), (0, 2, ""), (1, 2, ""), (1, 0, "SNAP-2")])
@@ -168,15 +227,16 @@ def test_plan_with_an_unknown_step_is_inconclusive(tmp_path: Path) -> None:
 def test_every_kind_of_step_is_drawn() -> None:
     rare = {
         "power_cut_during_append",
+        "power_cut_after_election",
         "power_cut_after_commit",
         "power_cut_during_snapshot",
         "power_cut_during_vote",
         *EXPENSIVE_KINDS,
     }
-    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | rare == KINDS.keys()
-    assert {
-        kind for follow_ups in FOLLOW_UPS.values() for follow_up in follow_ups for kind in follow_up.split()
-    } <= KINDS.keys()
+    basic = {*BASIC_FOLLOWING, *BASIC_CAMPAIGNING, *BASIC_LEADING}
+    assert {*FOLLOWING, *CAMPAIGNING, *LEADING, *TIMERS, *basic, *rare} == KINDS.keys()
+    for table, known in ((FOLLOW_UPS, KINDS.keys()), (BASIC_FOLLOW_UPS, basic)):
+        assert {kind for follow_ups in table.values() for each in follow_ups for kind in each.split()} <= known
 
 
 @pytest.mark.extended

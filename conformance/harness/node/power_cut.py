@@ -85,15 +85,21 @@ def _tail(log: Path) -> bytes:
         return file.read()
 
 
-def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
+def power_cuts(log: Path, data_dir: Path, at_start: SurvivingFiles | None = None) -> list[PowerCut]:
     """Return each distinct state in which a power cut during the strace log could leave `data_dir`, in order.
+
+    Args:
+        log: The output of strace.
+        data_dir: The node's data directory.
+        at_start: What that directory held, durably, when the log began. By default, it did not exist.
 
     Raises:
         Unsupported: The log shows no write to the directory, or the node syncs a file that it has mapped for
             writing. A mapped file that is never synced is acceptable, since a power cut may lose all of it.
     """
     disk = _Disk(data_dir)
-    synced = PowerCut({}, "the start", 0)
+    disk.load(at_start or {})
+    synced = PowerCut(at_start or {}, "the start", 0)
     cuts = [synced]
     for begin, name, arguments, result in _successful_calls(log):
         if not disk.apply(name, arguments, result):
@@ -130,6 +136,18 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
         elif offset >= since and name in ("fsync", "fdatasync") and (match := DESCRIPTOR.match(arguments)):
             synced.add(Path(unescape_path(match[2])))
     return {path for path in synced if path.is_relative_to(data_dir.resolve())}
+
+
+def read_directory(data_dir: Path) -> SurvivingFiles:
+    """Return the files and subdirectories in `data_dir`, in the form that `restore` takes."""
+    if not data_dir.exists():
+        return {}
+    paths = [data_dir, *sorted(data_dir.rglob("*"))]
+    return {
+        str(path.relative_to(data_dir)): None if path.is_dir() else path.read_bytes()
+        for path in paths
+        if path.is_dir() or path.is_file()
+    }
 
 
 def restore(remains: SurvivingFiles, data_dir: Path) -> None:
@@ -217,6 +235,15 @@ class _Disk:
         """The parent of the data directory, which the suite created before the node started."""
         self._open: dict[str, _Descriptor] = {}
         self._mapped: dict[_File, str] = {}
+
+    def load(self, files: SurvivingFiles) -> None:
+        """Add files and directories that are already durable. A directory must precede its contents."""
+        for name, content in files.items():
+            location = self._locate(str(self._unresolved / name))
+            assert location is not None, "the path is in the data directory"
+            folder, last = location
+            folder.names[last] = _Folder() if content is None else _File(bytearray(content), content)
+            folder.synced[last] = folder.names[last]
 
     def apply(self, name: str, arguments: str, result: int) -> bool:
         """Apply a traced system call, and return whether it may change what a power cut would leave."""

@@ -51,7 +51,8 @@ def _missing_requests(trial: Trial, kind: str, seq: int | None = None) -> Pendin
     """Describe the reachable voters that still lack the node's request of `kind`, or return None if none do."""
     present = {peer.server for peer in trial.peers}
     missing = (voting_servers(configuration(trial.server.log)) & present) - _requests(trial, kind, seq).keys()
-    return ("MEMBERS-5", f"a {kind} for {format_servers(missing)}") if missing else None
+    rule = "ELECT-3" if trial.plan.is_basic else "MEMBERS-5"
+    return (rule, f"a {kind} for {format_servers(missing)}") if missing else None
 
 
 async def _prepare(trial: Trial, choices: Choices, *, must_win: bool) -> Peer:
@@ -93,6 +94,31 @@ async def _timeout_now(trial: Trial, peer: Peer, term: int) -> None:
         await _await_candidacy(trial)
 
 
+async def _await_timeout(trial: Trial) -> None:
+    """Wait until the node times out and asks for votes in a new term. Grant any pre-votes on the way."""
+    server = trial.server
+    term = server.term
+    granted = set[int]()
+    began = time.monotonic()
+    while server.term == term or server.role == "follower":
+        for request in _requests(trial, "PRE_VOTE_REQUEST").values():
+            if id(request) not in granted:
+                granted.add(id(request))
+                trial.sender(request).grant(request)
+        await trial.wait_for(("ELECT-1", f"a vote request in a term above {term}"), began)
+    await _await_candidacy(trial)
+
+
+async def _start_basic_election(trial: Trial, choices: Choices, *, must_win: bool) -> None:
+    """Let the node's election timer expire, in its current role or after it has heard from a leader."""
+    await _shorten_election_timeout(trial)
+    server = trial.server
+    is_behind = must_win and not trial.history.is_complete(server.log)
+    if server.role == "leader" or is_behind or choices.chance("follows first", 0.3):
+        await _prepare(trial, choices, must_win=must_win)
+    await _await_timeout(trial)
+
+
 async def _await_candidacy(trial: Trial) -> None:
     """Wait for a candidate's vote requests and, if it has won, for its first AppendEntries and no-op entry."""
     server = trial.server
@@ -102,14 +128,33 @@ async def _await_candidacy(trial: Trial) -> None:
     rule = "MEMBERS-3" if configuration(server.log).outgoing else "VOTE-6"
     pending = rule, f"AppendEntries from the node, which has the votes {format_servers(server.votes)}"
     await trial.wait_until(lambda: pending if server.role == "candidate" and server.has_won else None)
-    if (leadership := trial.leadership) is not None:
+    if trial.plan.is_basic:
+        await _await_late_victory(trial)
+    elif (leadership := trial.leadership) is not None:
         pending = "LEADER-2", "the leader to send its no-op entry to the learner"
         await trial.wait_until(lambda: pending if len(server.log) < leadership.first else None)
 
 
+async def _await_late_victory(trial: Trial) -> None:
+    """If the votes of a quorum reached the node as a pre-candidate, wait until it leads or asks again."""
+    server = trial.server
+
+    def is_undecided() -> bool:
+        return server.has_won and server.leader is None
+
+    if is_undecided():
+        await trial.fence()
+        seq = server.pre_vote_round
+        pending = "ELECT-1", "the node to lead or to start another election"
+        await trial.wait_until(lambda: pending if is_undecided() and server.pre_vote_round == seq else None)
+
+
 async def campaign(trial: Trial, choices: Choices) -> None:
-    """Send TIMEOUT_NOW from the current leader, and check that the node starts an election (TRANSFER-2)."""
-    await _timeout_now(trial, await _prepare(trial, choices, must_win=False), trial.server.term)
+    """Make the node start an election, with TIMEOUT_NOW (TRANSFER-2) or in a basic trial by a timeout."""
+    if trial.plan.is_basic:
+        await _start_basic_election(trial, choices, must_win=False)
+    else:
+        await _timeout_now(trial, await _prepare(trial, choices, must_win=False), trial.server.term)
 
 
 async def stray_timeout_now(trial: Trial, choices: Choices) -> None:
@@ -155,7 +200,8 @@ def _send_invalid_grant(trial: Trial, choices: Choices, request: Received, peer:
 async def respond_to_candidate(trial: Trial, choices: Choices) -> None:
     """Answer the node's vote requests with a random mix of responses, and check that only a quorum elects it.
 
-    The mix includes denials, duplicate, late and invalid grants, and grants from servers that are not voters.
+    The mix includes denials, and duplicate and late grants. Except in a basic trial, it also includes invalid
+    grants, and grants from servers that are not voters.
     """
     server = trial.server
     is_late = server.role == "follower" and server.leader not in (None, server.me)
@@ -167,11 +213,13 @@ async def respond_to_candidate(trial: Trial, choices: Choices) -> None:
     request = next(iter(requests.values()))
     server.events.append("votes answered")
     peers = choose_quorum(trial, choices, almost=True) if choices.chance("almost", 0.5) else []
-    peers += choices.shuffled("voters", [*trial.peers, *trial.peers, trial.observer])[
+    peers += choices.shuffled("voters", [*trial.peers, *trial.cluster.peers.values()])[
         : choices.number("more", 1, 3)
     ]
     for number, peer in enumerate(peers):
-        answer = choices.part(number).weighted("ballot", grant=6, deny=1.5, void=2)
+        answer = choices.part(number).weighted(
+            "ballot", grant=6, deny=1.5, void=0 if trial.plan.is_basic else 2
+        )
         if answer == "void":
             server.last_rules.victory = _send_invalid_grant(trial, choices.part(number), request, peer)
         else:
@@ -185,8 +233,11 @@ async def respond_to_candidate(trial: Trial, choices: Choices) -> None:
 
 
 def _answer_candidate(trial: Trial, peer: Peer, request: Received, *, is_granted: bool) -> None:
+    """Send `peer`'s response in the election that `request` belongs to, whichever server that was sent to."""
+    if request["term"] == trial.server.term:
+        request = _requests(trial, "VOTE_REQUEST").get(peer.server, request)  # its seq may differ
     trial.record(f"{peer.node_id} {'grants' if is_granted else 'denies'} its vote in term {request['term']}")
-    if is_granted:
+    if is_granted and request["term"] == trial.server.term:
         trial.server.on_vote(peer.server)
     terms = {"term": request["term"], "request_term": request["term"]}
     answer = message("VOTE_RESPONSE", peer.node_id, **terms, seq=request["seq"], vote_granted=is_granted)
@@ -200,7 +251,10 @@ async def win(trial: Trial, choices: Choices) -> None:
     while True:
         present = {server.me, *(peer.server for peer in trial.peers)}
         can_win = trial.history.is_complete(server.log) and is_quorum(configuration(server.log), present)
-        if server.role != "candidate" or not can_win:
+        needs_election = server.role != "candidate" or not can_win
+        if needs_election and trial.plan.is_basic:
+            await _start_basic_election(trial, choices, must_win=True)
+        elif needs_election:
             peer = await _prepare(trial, choices, must_win=True)
             if not trial.cluster.has_short_timeout or choices.chance("told", 0.5):
                 await _timeout_now(trial, peer, server.term)
@@ -210,8 +264,10 @@ async def win(trial: Trial, choices: Choices) -> None:
                 if server.role == "follower":
                     await trial.wait_for(("PREVOTE-1", "an election after the pre-votes of a quorum"), began)
         requests = _requests(trial, "VOTE_REQUEST")
-        for peer in choose_quorum(trial, choices) if server.role == "candidate" and requests else ():
-            _answer_candidate(trial, peer, next(iter(requests.values())), is_granted=True)
+        # The node may have timed out before it got the committed entries.
+        if server.role == "candidate" and requests and trial.history.is_complete(server.log):
+            for peer in choose_quorum(trial, choices):
+                _answer_candidate(trial, peer, next(iter(requests.values())), is_granted=True)
         await _await_candidacy(trial)
         if trial.leadership is not None:
             return
@@ -295,6 +351,7 @@ async def respond_to_pre_votes(trial: Trial, choices: Choices) -> None:
     if how == "spread":
         await _split_pre_votes(trial, choices, request)
     elif how in ("too_few", "void"):
+        assert trial.observer is not None, "basic trials do not test pre-votes"
         few = [*choose_quorum(trial, choices, almost=True), trial.observer]
         await _grant_pre_votes(trial, few + few[:1], request)
         for peer in trial.peers if how == "void" else ():
@@ -405,10 +462,11 @@ async def _send_non_resetting_request(trial: Trial, choices: Choices) -> bool:
 async def higher_term(trial: Trial, choices: Choices) -> None:
     """Reject a recent or old request of the node with a higher term, which the node must adopt (TERM-1)."""
     await trial.settle_log()
+    unanswered = "PRE_VOTE_REQUEST" if trial.plan.is_basic else "TIMEOUT_NOW"
     node_requests = [
         each
         for each, _ in trial.node_requests
-        if each.kind != "TIMEOUT_NOW" and trial.cluster.is_current(each.connection)
+        if each.kind != unanswered and trial.cluster.is_current(each.connection)
     ]
     if not node_requests:
         return

@@ -60,9 +60,13 @@ async def kill(trial: Trial, choices: Choices) -> str:
     if is_traced:
         await complete(cluster.calls, pid)
         with contextlib.suppress(Unsupported):
-            cuts = power_cuts(cluster.calls, folder)
+            cuts = power_cuts(cluster.calls, folder, cluster.files_at_start)
             contents = (content or b"" for cut in cuts for content in cut.remains.values())
-            if not has_ring or any(cluster.scripted.cluster_id in content for content in contents):
+            # The first entry, with its cluster id, shows whether the log bypasses the node's io_uring.
+            has_seen_first_entry = not cluster.files_at_start and any(
+                cluster.scripted.cluster_id in content for content in contents
+            )
+            if not has_ring or has_seen_first_entry:
                 cuts = [cut for cut in cuts if cut.until >= trial.durable_point]
                 cut = choices.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
                 shutil.rmtree(folder)
@@ -89,12 +93,16 @@ async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, unc
     except ExpectationFailed as failure:
         failure.rules = (rule,) if not trial.cluster.node.runs else failure.rules
         raise
-    if (
-        unconfirmed_term
-        and (await trial.response_to(trial.post_fence(trial.observer.raft)))["term"] == unconfirmed_term
-    ):
-        trial.see_term(unconfirmed_term)
+    server = trial.server
+    may_time_out = trial.plan.is_basic and has_short_timeout
+    server.may_time_out |= may_time_out  # the old process may have timed out just before the crash
+    if unconfirmed_term > server.term:
+        answer = await trial.response_to(trial.post_fence(trial.peers[0].raft))
+        if answer["term"] == unconfirmed_term:
+            trial.see_term(unconfirmed_term)
+            server.may_have_voted = trial.plan.is_basic  # Figure 2 does not say that term and vote are atomic
     await trial.fence()
+    server.may_time_out = may_time_out
 
 
 def _announce_rewind(trial: Trial) -> None:
@@ -134,11 +142,24 @@ async def _crash_during(trial: Trial, choices: Choices, peer: Peer, request: Mes
     return rule
 
 
-async def restart(trial: Trial, choices: Choices, *, has_short_timeout: bool = False) -> None:
-    """Kill the node after it has responded to every request, and start it again."""
+async def restart(trial: Trial, choices: Choices) -> None:
+    """Kill the node after it has responded to every request, and start it again.
+
+    In a basic trial it usually keeps a short election timeout, which saves a restart before its next election.
+    """
+    has_short_timeout = trial.server.may_time_out and choices.fraction("keeps its timeout") < 0.7
+    await _restart(trial, choices, has_short_timeout=has_short_timeout)
+
+
+async def _restart(trial: Trial, choices: Choices, *, has_short_timeout: bool) -> None:
     await trial.settle_log()
-    if trial.leadership is not None or trial.server.role == "candidate":
-        await trial.fence(trial.observer.raft)  # the response proves that its writes are durable (PERSIST-2)
+    server = trial.server
+    # A node may send requests before its writes are durable, but not a response (PERSIST-2).
+    is_durable = trial.leadership is None and server.role != "candidate" and not server.may_time_out
+    while not is_durable:
+        term = server.term
+        await trial.fence(trial.peers[0].raft)
+        is_durable = server.term == term
     await start(trial, await kill(trial, choices), has_short_timeout=has_short_timeout)
     if has_short_timeout:
         trial.record(f"the node's election timeout is now {trial.cluster.election_seconds} s")
@@ -146,11 +167,18 @@ async def restart(trial: Trial, choices: Choices, *, has_short_timeout: bool = F
 
 async def restart_with_short_timeout(trial: Trial, choices: Choices) -> None:
     """Restart the node with a short election timeout, unless the plan lets it become the sole voter."""
-    await restart(trial, choices, has_short_timeout=not trial.plan.may_be_alone)
+    await _restart(trial, choices, has_short_timeout=not trial.plan.may_be_alone)
+
+
+async def _prevent_elections(trial: Trial, choices: Choices) -> None:
+    """Restart the node with a long election timeout if it may time out, so that only requests change it."""
+    if trial.server.may_time_out:
+        await _restart(trial, choices.part("restart"), has_short_timeout=False)
 
 
 async def crash(trial: Trial, choices: Choices) -> None:
     """Crash the node while it stores new entries, and check that it keeps those that it had acknowledged."""
+    await _prevent_elections(trial, choices)
     peer, leader_term = await following.leader(trial, choices, change=0.5)
     following.extend_log(trial, choices, leader_term)
     may_campaign = trial.server.role != "follower" or trial.server.may_start_election
@@ -185,6 +213,7 @@ async def power_cut_during_vote(trial: Trial, choices: Choices) -> None:
     """Cut the power while the node stores a vote in a new term. It must store both or neither (PERSIST-1)."""
     if not trial.cluster.node.under:
         return
+    await _prevent_elections(trial, choices)
     await trial.settle_log()
     server = trial.server
     first, second, *_ = choices.shuffled("candidates", trial.cluster.peers.values())

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from conformance._protocol import INFLIGHT_BYTES_MAX
+from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import (
     all_servers,
@@ -35,6 +36,7 @@ from conformance.model.steps.crashing import (
 from conformance.model.trial import PendingResponse, Trial
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import value_text
+from conformance.wire.message import Entry
 
 APPEND_SECONDS = 0.05
 """How long a step waits for the leader to append a command before moving on. Taking longer is not a failure."""
@@ -53,6 +55,8 @@ async def lead(trial: Trial, choices: Choices) -> Leadership:
         await win(trial, choices)
         if trial.leadership is not None and choices.chance("settles", 0.45):
             await _serve(trial, trial.leadership, choose_quorum(trial, choices.part("first")))
+    if trial.leadership is None:  # it has stepped down and timed out meanwhile
+        await win(trial, choices)
     assert trial.leadership is not None
     return trial.leadership
 
@@ -117,6 +121,50 @@ async def invalid_acknowledgment(trial: Trial, choices: Choices) -> None:
     await trial.fence()
 
 
+async def unreliable_followers(trial: Trial, choices: Choices) -> None:
+    """Lose the leader's pending requests, answer them in reverse order, or duplicate earlier responses."""
+    await lead(trial, choices)
+    for peer in choices.shuffled("followers", trial.peers)[: choices.pick("how many", 1, 9)]:
+        follower = trial.follower(peer)
+        fault = choices.part(peer.node_id).pick("fault", "loss", "reordering", "duplication")
+        if fault == "loss":
+            trial.record(f"the pending requests to {peer.node_id} are lost")
+            follower.pending.clear()
+        elif fault == "reordering":
+            trial.record(f"{peer.node_id} answers its pending requests in reverse order")
+            follower.pending.reverse()
+            follower.respond_to_all()
+        else:
+            trial.record(f"the first and the latest responses of {peer.node_id} arrive again")
+            for request, fields in follower.responses[-8:] + follower.responses[:8]:
+                peer.answer(request, **fields)
+        trial.server.events.append(fault)
+    await trial.fence()
+
+
+async def late_responses(trial: Trial, choices: Choices) -> None:
+    """Grant and acknowledge the node's requests of earlier terms, which it must not count now (TERM-3)."""
+    server = trial.server
+    late: dict[tuple[Peer, int, int], Received] = {}
+    for request, _ in trial.node_requests:
+        is_late = request["term"] < server.term and request.kind != "PRE_VOTE_REQUEST"
+        if is_late and trial.cluster.is_current(request.connection):
+            end = request.get("prev_log_index", 0) + len(request.get("entries", ()))
+            late[trial.sender(request), request["term"], end] = request
+    if not late:
+        return
+    trial.record("all peers grant and acknowledge the node's requests of earlier terms")
+    for (peer, _, end), request in late.items():
+        if request.kind == "VOTE_REQUEST":
+            peer.grant(request)
+        else:
+            peer.answer(request, success=True, match_index=end)
+    server.events.append(f"late responses to a {server.role}")
+    await trial.fence()
+    if server.role == "leader":
+        await heartbeat(trial, choices)  # reveals its commit index
+
+
 def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -> PendingResponse:
     """Return what the leader must still do, given that the followers in `group` respond to every request.
 
@@ -124,7 +172,7 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
         The rule and a description of the next expected action, or None if the leader has nothing left to do.
     """
     server = trial.server
-    last = len(trial.server.log)
+    last = max(len(server.log), leadership.last_index_min)
     members = configuration(server.log)
     answering = {server.me, *(peer.server for peer in group)}
     if (
@@ -135,6 +183,8 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
         return None
     for peer in group:
         if peer.server in leadership.receivers() and leadership.match[peer.server] < last:
+            if leadership.match[peer.server] == len(server.log) < leadership.first:
+                return "LEADER-2", "the leader to send its no-op entry"
             is_compacted = common_prefix(trial.follower(peer).log, server.log) < trial.compacted
             return "SNAP-8" if is_compacted else "LEADER-5", f"{peer.node_id} to get the log up to {last}"
     if not is_quorum(members, answering):
@@ -144,7 +194,8 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
             "COMMIT-1",
             f"entry {last} to be committed by {format_servers(answering)}, of {format_members(members)}",
         )
-    is_all = all_servers(members) - {trial.observer.server} <= answering and len(group) == len(trial.peers)
+    present = {server.me, *(peer.server for peer in trial.cluster.peers.values())}
+    is_all = all_servers(members) <= present and len(group) == len(trial.peers)
     waiting = [ask for ask in trial.asks.values() if ask.leadership is leadership]
     if leadership.is_removed and not leadership.is_asked_to_transfer:
         return ("MEMBERS-10", "the node to transfer leadership or step down") if is_all else None
@@ -188,7 +239,8 @@ async def _serve(
             await trial.inspect()
         if (awaited := _pending_work(trial, leadership, group)) is not None:
             await trial.wait_for(awaited, began)
-    await trial.fence(trial.observer.raft, *(trial.cluster.connection_to(peer) for peer in group))
+    observed = [trial.observer.raft] if trial.observer else []
+    await trial.fence(*observed, *(trial.cluster.connection_to(peer) for peer in group))
 
 
 async def quorum_responds(trial: Trial, choices: Choices) -> None:
@@ -245,7 +297,7 @@ async def _ask(trial: Trial, actor: str, request: dict[str, Any]) -> ClientReque
     elif ask.is_command:
         await trial.read_for(APPEND_SECONDS, lambda: id not in trial.asks or ask.is_appended(server.log))
     else:
-        await trial.fence(trial.observer.raft)
+        await trial.fence(trial.cluster.client)
     return ask
 
 
@@ -258,7 +310,7 @@ async def command(trial: Trial, choices: Choices) -> None:
 async def recover(trial: Trial, choices: Choices) -> None:
     """Let all followers respond, and check that the leader serves every kind of request (LEADER-13)."""
     await _retry_until_served(trial, choices, "$kv", lambda: trial.history.operation(choices, is_unique=True))
-    await _retry_until_served(trial, choices, "$kv", lambda: {"op": "get", "key": choices.pick("key", *KEYS)})
+    await _retry_read(trial, choices)
     if "replicas" in trial.caps:
         await _retry_until_served(trial, choices, "$log", lambda: {"op": "read"})
     is_changing = any(
@@ -284,9 +336,14 @@ async def serve_with_bare_quorum(trial: Trial, choices: Choices) -> None:
         trial.leadership.is_asked_to_transfer = True
         await _ask(trial, "$cluster", {"op": "transfer", "to": choices.pick("to", *silent)})
         await _retry_until_served(trial, choices, "$kv", write, bare_quorum=True)
-    await _retry_until_served(
-        trial, choices, "$kv", lambda: {"op": "get", "key": choices.pick("key", *KEYS)}, bare_quorum=True
-    )
+    await _retry_read(trial, choices, bare_quorum=True)
+
+
+async def _retry_read(trial: Trial, choices: Choices, *, bare_quorum: bool = False) -> None:
+    """Check that the leader serves a read. A basic trial has none, because Figure 2 does not describe reads."""
+    if not trial.plan.is_basic:
+        request = {"op": "get", "key": choices.pick("key", *KEYS)}
+        await _retry_until_served(trial, choices, "$kv", lambda: request, bare_quorum=bare_quorum)
 
 
 async def exceed_inflight_requests(trial: Trial, choices: Choices) -> None:
@@ -410,6 +467,27 @@ async def _retry_until_served(
         )
 
 
+async def power_cut_after_election(trial: Trial, choices: Choices) -> None:
+    """Cut the power as soon as the node acts as leader. Its term and its own vote must be durable (VOTE-6)."""
+    server = trial.server
+    if not trial.cluster.node.under:
+        return
+    await win(trial, choices)
+    trial.record_durable_point()
+    leadership = trial.leadership
+    assert leadership is not None, "it has just won"
+    old = server.log[: leadership.first - 1]
+    new = (*old, Entry(leadership.term, "noop", b""))
+    trial.history.record_leadership(leadership.term, old, server.commit_max)
+    rule = await kill(trial, choices)
+    await start(trial, rule)
+    await following.request_competing_vote(trial, choices)
+    peer, leader_term = await following.leader(trial, choices)
+    await send_heartbeat(trial, peer, leader_term.term)
+    await find_log(trial, peer, old, new, rule)
+    server.events.append("recovered from a power cut after an election")
+
+
 async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
     """Cut the leader's power as soon as it reports a command as committed.
 
@@ -431,14 +509,14 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
     trial.record(f"{format_servers([peer.server for peer in group])} answer all requests")
 
     def is_pending() -> bool:
-        return ask.answer is None and server.commit <= len(old)
+        return ask.answer is None and server.commit <= len(old) and trial.leadership is leadership
 
     while is_pending():
         if _respond_to_all(trial, group) or not group:
             await trial.inspect()
         if is_pending():
             await trial.wait_for(("COMMIT-4", f"an answer to {value_text(ask.request)}"), began)
-    if server.commit < len(server.log) or server.log == old:
+    if server.commit < len(server.log) or server.log == old or trial.leadership is not leadership:
         return
     trial.record_durable_point()
     trial.record(f"the node shows that entry {server.commit} is committed")
@@ -536,7 +614,7 @@ async def ask_non_leader(trial: Trial, choices: Choices) -> None:
     """Send a read or write to the node while it is not the leader, and check that it rejects the request."""
     if trial.leadership is not None or trial.server.has_won:
         return
-    if choices.chance("reads", 0.6):
+    if not trial.plan.is_basic and choices.chance("reads", 0.6):
         await _read(trial, choices)
     else:
         await _ask(trial, "$kv", trial.history.operation(choices, is_unique=True))
@@ -573,7 +651,8 @@ async def transfer_leadership(trial: Trial, choices: Choices) -> None:
 
 async def reconnect(trial: Trial, choices: Choices) -> None:
     """Reconnect a peer after it loses its connections or process (LEADER-7), or its disk (FORM-1)."""
-    loss = choices.weighted("loss", connections=1, process=1, disk=1)
+    # Raft assumes that a server never loses its disk.
+    loss = choices.weighted("loss", connections=1, process=1, disk=0 if trial.plan.is_basic else 1)
     await _reconnect(trial, choices.pick("peer", *trial.peers), loss)
 
 
