@@ -69,6 +69,7 @@ async def leader_backs_up_one_entry_at_a_time(env: CaseEnv) -> None:
 
 async def _refuse_until_logs_match(scripted: ScriptedCluster, peer: Peer) -> Received:
     """Elect the node, and return the first request that `peer`, whose log ends at index 2, can accept."""
+    scripted.may_probe_first = False  # otherwise the peer would acknowledge entries that it lacks
     received = (await scripted.make_leader())[peer.node_id]
     peer.acks_heartbeats = False
     while received["prev_log_index"] > 2:

@@ -63,6 +63,11 @@ class Peer:
 
         This keeps the node in office while the case decides which entries to acknowledge.
         """
+        self.awaits_noop = False
+        """Whether `acks_heartbeats` answers like a follower with all entries of earlier terms, but no others.
+
+        This ends when a new leader has found that position, and sends its no-op.
+        """
         self.stored = 0
         """The highest log index that the peer has acknowledged."""
         self.revision: int | None = None
@@ -327,8 +332,15 @@ class Peer:
                 connection.send(message("ASK_RES", "", id=received["id"], value={"reads": False}))
                 return True
             if self.acks_heartbeats and received.kind == "APPEND_ENTRIES_REQ":
+                if self.awaits_noop and received["prev_log_term"] == received["term"]:
+                    self.answer(received, success=False, match_index=0)
+                    return True
+                if any(entry.term == received["term"] for entry in received["entries"]):
+                    self.awaits_noop = False
                 end = received["prev_log_index"] + len(received["entries"])
-                self.answer(received, success=True, match_index=min(self.stored, end))
+                self.answer(
+                    received, success=True, match_index=end if self.awaits_noop else min(self.stored, end)
+                )
             self.requests.put(received)
             return True
 
