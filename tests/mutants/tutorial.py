@@ -26,7 +26,8 @@ def write_node(folder: Path, mutant: Mutant | None = None) -> Path:
     Raises:
         DriftError: An edit does not match the listings exactly once.
     """
-    listings = {folder / name: code for code, name in _LISTING.findall(PAGE.read_text(encoding="utf-8"))}
+    page = PAGE.read_text(encoding="utf-8")
+    listings: dict[Path, str] = {folder / name: code for code, name in _LISTING.findall(page)}
     for path, code in listings.items():
         path.write_text(code, encoding="utf-8")
     if mutant is not None:
