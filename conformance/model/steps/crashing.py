@@ -9,7 +9,7 @@ from pathlib import Path
 from zlib import crc32
 
 from conformance.harness.node.disk import SECTOR, files, has_io_uring, torn
-from conformance.harness.node.power_cut import complete, power_cuts, restore
+from conformance.harness.node.power_cut import SurvivingFiles, complete, power_cuts, read_directory, restore
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, checking, common_prefix, merge_entries, require
 from conformance.model.machine import StateMachine
@@ -56,6 +56,7 @@ async def kill(trial: Trial, choices: Choices) -> str:
     has_ring = is_traced and has_io_uring(node)
     await node.kill()
     rule = "PERSIST-1"
+    losses = ""
     folder = Path(node.launch.data_dir)
     if is_traced:
         await complete(cluster.calls, pid)
@@ -69,13 +70,27 @@ async def kill(trial: Trial, choices: Choices) -> str:
             if not has_ring or has_seen_first_entry:
                 cuts = [cut for cut in cuts if cut.until >= trial.durable_point]
                 cut = choices.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
+                losses = _describe_losses(read_directory(folder), cut.remains)
                 shutil.rmtree(folder)
                 restore(cut.remains, folder)
                 rule = "PERSIST-7"
-    trial.record("the node is killed" if rule == "PERSIST-1" else "the power fails")
+    trial.record("the node is killed" if rule == "PERSIST-1" else f"the power fails{losses}")
     trial.server.events.append("kill" if rule == "PERSIST-1" else "power cut")
     trial.on_killed(rule)
     return rule
+
+
+def _describe_losses(written: SurvivingFiles, remains: SurvivingFiles) -> str:
+    """Return what a power cut has discarded, as clauses that follow "the power fails"."""
+    if written and not remains:
+        return "; the data directory is lost, because its parent was not synced"
+    losses = ""
+    for name, content in written.items():
+        if name not in remains:
+            losses += f"; {name} is lost, because its directory was not synced"
+        elif remains[name] != content:
+            losses += f"; the last change to {name} is lost, because the file or its directory was not synced"
+    return losses
 
 
 async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, unconfirmed_term: int = 0) -> None:
@@ -88,6 +103,7 @@ async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, unc
         unconfirmed_term: The term of a request that the crash interrupted, or 0. The node may or may not
             have stored it.
     """
+    trial.record("the node restarts" + (", with a short election timeout" if has_short_timeout else ""))
     try:
         await trial.cluster.restart_node(has_short_timeout=has_short_timeout)
     except ExpectationFailed as failure:
@@ -161,8 +177,6 @@ async def _restart(trial: Trial, choices: Choices, *, has_short_timeout: bool) -
         await trial.fence(trial.peers[0].raft)
         is_durable = server.term == term
     await start(trial, await kill(trial, choices), has_short_timeout=has_short_timeout)
-    if has_short_timeout:
-        trial.record(f"the node's election timeout is now {trial.cluster.election_seconds} s")
 
 
 async def restart_with_short_timeout(trial: Trial, choices: Choices) -> None:

@@ -186,7 +186,11 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
             if leadership.match[peer.server] == len(server.log) < leadership.first:
                 return "LEADER-2", "the leader to send its no-op entry"
             is_compacted = common_prefix(trial.follower(peer).log, server.log) < trial.compacted
-            return "SNAP-8" if is_compacted else "LEADER-5", f"{peer.node_id} to get the log up to {last}"
+            expected = f"{peer.node_id} to get the log up to {last}"
+            for request, response in trial.follower(peer).responses[-1:]:
+                if response.get("success") is False:
+                    expected += f", after it rejected prev_log_index {request['prev_log_index']}"
+            return "SNAP-8" if is_compacted else "LEADER-5", expected
     if not is_quorum(members, answering):
         return None
     if server.commit < last:
@@ -218,11 +222,16 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
     return None
 
 
+def _record_responders(trial: Trial, group: Sequence[Peer]) -> None:
+    names = format_servers([peer.server for peer in group])
+    trial.record(f"{names} answer all requests" if group else "no follower answers")
+
+
 async def _serve(
     trial: Trial, leadership: Leadership, group: Sequence[Peer], *, until: Callable[[], bool] = lambda: False
 ) -> None:
     """Answer the requests to `group` until the leader has no work left, or `until` returns true."""
-    trial.record(f"{format_servers([peer.server for peer in group])} answer all requests")
+    _record_responders(trial, group)
     began = time.monotonic()
     tried = set[object]()
     trial.read_arrivals()
@@ -506,7 +515,7 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
     group = choose_quorum(trial, choices)
     began = time.monotonic()
     ask = await _ask(trial, "$kv", history.operation(choices, is_unique=True))
-    trial.record(f"{format_servers([peer.server for peer in group])} answer all requests")
+    _record_responders(trial, group)
 
     def is_pending() -> bool:
         return ask.answer is None and server.commit <= len(old) and trial.leadership is leadership
