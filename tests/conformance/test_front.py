@@ -96,6 +96,12 @@ def test_skipped_case_is_reported_unless_expected(state: State) -> None:
     assert told == f"no failure was found, but some cases have no result: {state} E-02"
 
 
+def test_a_run_in_which_no_case_applies_explains_its_exit_status() -> None:
+    run = Run(outcomes(State.SKIP, State.SKIP))
+    told = verdict("node", run, run.status(2, strict=False), NO_CASES, "the level core")
+    assert told == "none of the selected cases applies to node; the exit status is 2 because no case ran"
+
+
 def test_a_case_that_cannot_observe_the_node_makes_the_level_raft_inconclusive() -> None:
     run = Run(outcomes(State.PASS, State.SKIP, State.UNSUPPORTED))
     assert run.status(3, strict=False, level=Level.CORE) is Exit.CONFORMS

@@ -81,7 +81,10 @@ def faketime() -> str:
 
 
 def _faketime() -> str | None:
-    return None if faketime() else _not_installed("libfaketime", package="libfaketime")
+    if faketime():
+        return None
+    advice = _not_installed("libfaketime", package="libfaketime")
+    return f"{advice}, unless the node is static or written in Go"
 
 
 def own_address() -> str:
