@@ -171,12 +171,8 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
 
 def _rules(outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
-    if outcome.candidates and not rules:
-        if len(outcome.candidates) == 1:
-            attribution = "The following rule is the likely cause."
-        else:
-            attribution = "The failure cannot be attributed to a single rule."
-        yield _paragraph("rule", f"{attribution} See `got` for what happened.", width)
+    if len(outcome.candidates) == 1 and not rules:
+        yield _paragraph("rule", "The following rule is the likely cause. See `got` for what happened.", width)
     for id in (*rules, *outcome.candidates):
         rule = quoted_rules(outcome.level)[id]
         yield _paragraph("rule" if id in rules else "maybe", f"{id} ({_location(rule)}): {rule.text}", width)

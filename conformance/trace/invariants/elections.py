@@ -63,7 +63,8 @@ class OneLeader:
             deviation = "Raft needs only a majority of the votes, even in the first election."
         elif leader.got_irregular_vote:
             deviation = IRREGULAR_RESPONSE
-        yield Violation("W1", ("VOTE-6", "FORM-3"), leader.name, seen.time, records, text, deviation=deviation)
+        rules = ("VOTE-6", "FORM-3") if leader.formation else ("VOTE-6",)
+        yield Violation("W1", rules, leader.name, seen.time, records, text, deviation=deviation)
 
     def _check_unique(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
         cluster = self._view.cluster_of(seen.sender)
