@@ -325,9 +325,8 @@ def test_summary_counts_the_trials_for_which_the_other_properties_held(tmp_path:
         Outcome("B-02", State.FAIL, 0.0, "1", rules=[properties.LIVENESS.rule], safe_trials=4),
     ]
     output, _ = reports(tmp_path, *outcomes)
-    assert "log matching partial (0 of 5) 3 not run, 2 FAIL (B-01 B-02); held for 40 trials" in " ".join(
-        output.split()
-    )
+    details = "not shown to hold, but no violation was seen: 3 not run, 2 FAIL (B-01 B-02); held for 40 trials"
+    assert f"log matching partial (0 of 5) {details}" in " ".join(output.split())
     assert "persistence           FAIL" in output
 
 

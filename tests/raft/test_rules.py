@@ -27,6 +27,7 @@ OUTSIDE_THE_CORE = {
     "PERSIST-8": "the shell's writer: tests/processes/test_full_disks.py",
     "READ-5": "the actor $log: tests/network/test_version_mismatch.py; its read index: the case Q-27",
     "SNAP-14": "one record holds both changes: tests/storage; power cuts: the case P-74",
+    "SNAP-15": "only for nodes without snapshots: the case S-75",
     "TRANSFER-3": "the shell's shutdown: tests/cluster",
 }
 """The rules that are implemented outside the Raft core, each with the location of its tests."""
