@@ -66,7 +66,8 @@ class LeaderPolicy:
         health = self._health
         mine = health.condition
         raft = self._loop.raft
-        has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
+        # A new server's empty log has its term, 0, although nothing is committed.
+        has_committed = raft is not None and 0 < raft.term == raft.log.term_at(raft.commit_index)
         if (mine.is_replaying or mine.is_unready) and has_committed:
             self._unready_ticks += 1
         else:
