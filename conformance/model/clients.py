@@ -35,7 +35,9 @@ class ClientRequest:
     @property
     def has_succeeded(self) -> bool:
         """Whether the node has responded that the request succeeded."""
-        return self.answer is not None and ("index" in self.answer or _reports_change_done(self, self.answer))
+        if self.answer is None:
+            return False
+        return _reports_index(self, self.answer) or _reports_change_done(self, self.answer)
 
     @property
     def is_command(self) -> bool:
@@ -86,7 +88,7 @@ def is_ahead_of_model(server: RaftServer, ask: ClientRequest, answer: dict[str, 
     """
     if _reports_change_done(ask, answer):
         return configuration(server.log).voters == (server.me,) and not _is_change_committed(server, ask)
-    return bool(answer.get("index", 0) > len(server.log))
+    return _reports_index(ask, answer) and bool(answer["index"] > len(server.log))
 
 
 def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:
@@ -99,7 +101,7 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
             is_right = _is_change_committed(server, ask)
             require(is_right, "MEMBERS-7", "done only after the requested configuration is committed")
             server.events.append("change done")
-    elif "index" not in answer:
+    elif not _reports_index(ask, answer):
         if ask.sent_log and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
             # Another server may still commit the entry after the node has removed it from its own log.
             committed = server.log[: server.commit_max]
@@ -142,6 +144,13 @@ def _check_command(server: RaftServer, ask: ClientRequest, answer: dict[str, Any
     result = StateMachine(server.log[:index]).result
     require_equal(answer.get("value"), result, "COMMIT-3", f"the result of entry {index}")
     server.events.append("command answered")
+
+
+def _reports_index(ask: ClientRequest, answer: dict[str, Any]) -> bool:
+    """Return whether a response reports a command or read as done. A `$kv` error may have an index too."""
+    if ask.actor == "$kv":
+        return bool(answer["ok"])
+    return isinstance(answer.get("index"), int)
 
 
 def _reports_change_done(ask: ClientRequest, answer: dict[str, Any]) -> bool:

@@ -153,7 +153,7 @@ def test_overwritten_command_has_definitely_failed_only_once_its_replacement_is_
     record_command(server, 2, [ask])
     assert broken(lambda: record_command(server, 2, [ask])) == "COMMIT-4", "a command is appended only once"
     server = replace(server, log=(FIRST, *log_of(3)), commit_max=commit)
-    assert broken(lambda: check_answer(server, ask, {"ok": False, "definite": True})) == rule
+    assert broken(lambda: check_answer(server, ask, {"ok": False, "definite": True, "index": 0})) == rule
 
 
 @pytest.mark.parametrize(("offset", "wanted", "rule"), [(0, 1, ""), (0, 2, ""), (1, 2, ""), (1, 0, "SNAP-2")])
