@@ -64,9 +64,10 @@ class Peer:
         This keeps the node in office while the case decides which entries to acknowledge.
         """
         self.awaits_noop = False
-        """Whether `acks_heartbeats` answers like a follower with all entries of earlier terms, but no others.
+        """Whether the peer is waiting for a new leader's no-op.
 
-        This ends when a new leader has found that position, and sends its no-op.
+        Until then, `acks_heartbeats` rejects requests whose previous entry is of the leader's term, and
+        acknowledges all others in full.
         """
         self.stored = 0
         """The highest log index that the peer has acknowledged."""

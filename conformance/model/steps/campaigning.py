@@ -462,11 +462,12 @@ async def _send_non_resetting_request(trial: Trial, choices: Choices) -> bool:
 async def higher_term(trial: Trial, choices: Choices) -> None:
     """Reject a recent or old request of the node with a higher term, which the node must adopt (TERM-1)."""
     await trial.settle_log()
-    unanswered = "PRE_VOTE_REQUEST" if trial.plan.is_basic else "TIMEOUT_NOW"
+    # TIMEOUT_NOW has no response, and Figure 2 has no pre-votes.
+    excluded_kind = "PRE_VOTE_REQUEST" if trial.plan.is_basic else "TIMEOUT_NOW"
     node_requests = [
         each
         for each, _ in trial.node_requests
-        if each.kind != unanswered and trial.cluster.is_current(each.connection)
+        if each.kind != excluded_kind and trial.cluster.is_current(each.connection)
     ]
     if not node_requests:
         return
