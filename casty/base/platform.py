@@ -59,6 +59,8 @@ class Platform:
     """Log segment sizes, or None for the defaults."""
     has_watchdog = True
     """Whether a watchdog thread detects code that blocks the event loop."""
+    has_signals = True
+    """Whether `serve` may install a signal handler."""
     checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
     """Whether to check a replicated actor's state for shared objects after every message (ACTOR-95)."""
     failure_observer: FailureObserver | None = None

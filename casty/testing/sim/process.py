@@ -84,6 +84,7 @@ class Process(Platform):
     """One process: its event loop, threads and open files."""
 
     has_watchdog = False
+    has_signals = False
     checks_states = True
 
     def __init__(self, host: Host) -> None:
