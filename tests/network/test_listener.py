@@ -6,19 +6,22 @@ import asyncio
 import contextlib
 import errno
 import math
+import os
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from casty import DistributedActorSystem
 from casty.base._protocol import PENDING_HELLOS_MAX
 from casty.network import listener as listener_module
 from casty.network.connection import Connection
 from casty.network.listener import Listener
 from casty.node.address import Address
-from tests.cluster.harness import client, until, within
+from tests.cluster.harness import client, meshed, until, within
 from tests.network.inside import mesh_of, routes_of
 from tests.network.test_tls import authority
 from tests.support.peers import peer_of
@@ -256,3 +259,14 @@ async def test_closing_the_listener_cancels_its_accept_retry_timer(monkeypatch: 
             await until(lambda: listener._retries)
             await a.shutdown()
             await asyncio.sleep(0.03)
+
+
+@pytest.mark.real_time
+async def test_nodes_connect_under_a_fake_file_system() -> None:
+    """Nodes listen, dial and accept even if `os.fstat` rejects their sockets, as it does under pyfakefs."""
+    with patch.object(os, "fstat", side_effect=OSError(errno.EBADF, "Bad file descriptor")):
+        async with (
+            DistributedActorSystem("127.0.0.1", 0) as seed,
+            DistributedActorSystem("127.0.0.1", 0, [str(seed.listen)]) as other,
+        ):
+            await meshed(seed, other)
