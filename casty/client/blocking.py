@@ -383,8 +383,9 @@ class BlockingClient:
 
         Register the same classes, under the same names, as the cluster members do.
 
-        Casty decodes only classes that are registered or belong to a trusted package. Registering a
-        dataclass or enum also marks its top-level package as trusted: after you register
+        A member may send any plain dataclass or enum that the receiver has imported. A class that runs code
+        when it is constructed, such as `__post_init__`, must be registered or in a trusted package.
+        Registering a dataclass or enum also marks its top-level package as trusted: after you register
         `shop.orders.Order`, dataclasses and enums from other imported `shop` modules are accepted too. The
         package is not marked as trusted if you pass `encode` and `decode`, or if you list the trusted
         packages yourself with the `trusted_modules` option.

@@ -30,7 +30,7 @@ def describe_error(error: BaseException, cls: Any, fields: Mapping[str, object])
         fields: The decoded values that the code was given.
     """
     kind = type(error).__name__
-    has_objects = not _is_plain_data(list(fields.values()))
+    has_objects = not has_only_standard_types(list(fields.values()))
     if type(error) is getattr(sys.modules.get("pydantic_core"), "ValidationError", None):
         text = _validation_problems(error, fields, has_objects=has_objects)
     elif has_objects:
@@ -66,7 +66,7 @@ def _location_of(error: BaseException) -> str:
     return f" at {file_name}:{line}"
 
 
-def _is_plain_data(value: object) -> bool:
+def has_only_standard_types(value: object) -> bool:
     """Return whether a decoded value has only standard types, whose reprs show no more than a client sent."""
     unvisited: list[Any] = [value]
     seen: set[int] = set()  # the application's code may have made a cycle

@@ -16,6 +16,9 @@ from tests.cluster.actors import Echo
 class Receipt:
     amount: int
 
+    def __post_init__(self) -> None:
+        """Keep the class from being plain, in which case it would need no trust."""
+
 
 class Till(ReplicatedActor[int]):
     async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
