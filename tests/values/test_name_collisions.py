@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, make_dataclass
+from types import ModuleType
 from typing import Any
 
 import pytest
 
 import casty
 from casty.testing import Cluster
+from tests.cluster.harness import client, pair
 
 
 @dataclass(frozen=True)
@@ -73,3 +76,39 @@ async def test_a_remote_actor_names_both_modules(cluster: Cluster, module: str, 
     basket: Any = await system.lookup("basket")
     with pytest.raises(casty.ActorFailedError, match=f"not Add; {module}:Add and {__name__}:Add .* {advice}"):
         await basket.ask(other())
+
+
+MESSAGE_CELL = """
+import casty, dataclasses
+
+@dataclasses.dataclass
+class Ping:
+    pass
+"""
+ACTOR_CELL = """
+class Server(casty.Actor[Ping]):
+    async def receive(self, msg, ctx):
+        if isinstance(msg, Ping):
+            ctx.reply("pong")
+"""
+
+
+@pytest.mark.parametrize("has_callback", [False, True])
+async def test_a_remote_actor_says_that_a_notebook_redefined_its_message(
+    monkeypatch: pytest.MonkeyPatch, has_callback: bool
+) -> None:
+    notebook = ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", notebook)
+    exec(MESSAGE_CELL + ACTOR_CELL, vars(notebook))
+    async with pair() as (server, member), client(server) as non_member:
+        if has_callback:  # which fixes the classes that the node uses for its log
+            server.set_apply_callback(lambda command: None)
+        await server.spawn(notebook.Server, name="server")
+        refs: list[Any] = [await member.lookup("server"), await non_member.lookup("server")]
+        for ref in refs:
+            assert await ref.ask(notebook.Ping()) == "pong"
+
+        exec(MESSAGE_CELL, vars(notebook))
+        for ref in refs:
+            with pytest.raises(casty.ActorFailedError, match="__main__:Ping was defined more than once"):
+                await ref.ask(notebook.Ping())
