@@ -115,7 +115,9 @@ def test_member_with_an_unknown_schema_blocks_no_command() -> None:
 def test_only_schemas_of_current_members_can_block_a_command() -> None:
     """REQUEST-6: A server that was removed or never added may run any version."""
     made, check = compatibility(n2=Schema(frozenset({""}), {}))
-    with pytest.raises(SerializationError, match=r"this rights \(n2: no such type\)"):
+    with pytest.raises(
+        SerializationError, match=r"this rights \(n2: no such type\).*register_type\(cls, 'rights'\)"
+    ):
         check({Rights.READ: 1})
     made.follow(CLUSTER._replace(voters=(N3,)))
     check({Rights.READ: 1})
