@@ -23,6 +23,7 @@ from casty.network.listener import Listener
 from casty.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
 from tests.network.inside import mesh_of, routes_of
+from tests.network.test_dialling import fake_dns
 from tests.network.test_tls import authority
 from tests.support.peers import peer_of
 
@@ -38,6 +39,29 @@ async def idle_connections(address: tuple[str, int], count: int) -> AsyncIterato
     finally:
         for _, writer in pairs:
             writer.close()
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("name", "resolved", "warns"),
+    [
+        ("node1", ["127.0.0.1"], True),
+        ("node1", ["127.0.0.1", "::1"], True),
+        ("node1", ["127.0.0.1", "192.0.2.1"], False),
+        ("localhost", ["127.0.0.1"], False),
+    ],
+)
+async def test_a_name_that_resolves_only_to_loopback_causes_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    name: str,
+    resolved: list[str],
+    warns: bool,
+) -> None:
+    """Debian maps a machine's own name to a loopback address, which other machines cannot reach."""
+    fake_dns(monkeypatch, name, *resolved)
+    async with client(host=name):
+        assert (f"{name} resolves to 127.0.0.1" in caplog.text) == warns
 
 
 async def test_a_name_with_two_addresses_has_one_port() -> None:
