@@ -42,7 +42,10 @@ def test_diagnosis_explains_why_the_cluster_has_not_formed() -> None:
     """The diagnosis names the connected members, any surplus ones, and the member list that this node
     accepted.
     """
-    assert said(N1) == "the cluster has not formed: 1 of 3 members is connected (n1)"
+    assert said(N1) == (
+        "the cluster has not formed: 1 of 3 members is connected (n1): "
+        "start the others and check their seeds, or correct expected_cluster_size on every node"
+    )
     assert said(N1, N2, N3, N4) == (
         "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
         "stop those that do not belong, or correct expected_cluster_size on every node"

@@ -112,7 +112,8 @@ async def test_a_seed_that_refuses_ends_the_wait_at_once(options: dict[str, Any]
         with pytest.raises(TimeoutError) as late:
             await seed.wait_ready(0)  # refusals of inbound peers are not fatal
         expected = (
-            "the cluster has not formed within 0 s: 1 of 3 members is connected (seed); this node refuses 127."
+            "the cluster has not formed within 0 s: 1 of 3 members is connected (seed): start the others and "
+            "check their seeds, or correct expected_cluster_size on every node; this node refuses 127."
         )
         assert str(late.value).startswith(expected)
 
@@ -137,7 +138,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
             with pytest.raises(TimeoutError) as raised:
                 await refused.wait_ready(0.01)
     assert str(raised.value).startswith(
-        "the cluster has not formed within 0.01 s: 1 of 3 members is connected (n); "
+        "the cluster has not formed within 0.01 s: 1 of 3 members is connected (n): "
     )
     assert f"{wrong.listen} and this node refuse each other: node n expects a cluster of 3" in str(raised.value)
 
@@ -170,7 +171,7 @@ async def test_a_corrected_seed_is_accepted() -> None:
             await within(waiting)
         await answer(await listener.next(), listener)
         await until(lambda: not mesh_of(joining).refusals.reasons())
-        with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\)$"):
+        with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\): [^;]*$"):
             await joining.wait_ready(0.01)
         waiting = asyncio.create_task(joining.wait_ready())
         await until(lambda: raft_host_of(joining).readiness.waiters)
