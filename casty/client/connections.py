@@ -39,9 +39,9 @@ from casty.network.handshake import (
     cluster_mismatch,
     shown_error,
 )
-from casty.network.routes import address_of
+from casty.network.routes import address_of, listed_address
 from casty.network.tls import TLS, Certificates
-from casty.node.address import Address, parse_address
+from casty.node.address import Address
 from casty.node.endpoint import Endpoint
 from casty.node.options import FRAME_BYTES_MAX
 from casty.raft.types import NodeId
@@ -388,7 +388,7 @@ class Connections:
         members = {hello.node_id: address_of(connection, hello)}
         for node_id, text in view.peers:
             with contextlib.suppress(ValueError):
-                members[NodeId(node_id)] = parse_address(text)
+                members[NodeId(node_id)] = listed_address(text, connection)
         target.is_member = True
         target.leads = view.leader == hello.node_id
         target.serves_reads = bool(view.serves_reads)

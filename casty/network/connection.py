@@ -26,6 +26,7 @@ from casty.network.scopes import Scope
 from casty.network.send_queue import HIGH_WATER, SendQueue
 from casty.network.x509 import Caller, read_der
 from casty.node.address import Address
+from casty.node.options import is_loopback
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import Hello
@@ -246,6 +247,14 @@ class Connection(asyncio.BufferedProtocol, Subject):
     def peer(self) -> str:
         """The peer's node id, or its network location if it has not sent a hello yet."""
         return self.node_id or str(self.location)
+
+    @property
+    def is_on_same_machine(self) -> bool:
+        """Whether the peer's IP address is a loopback address, this end's own address, or unknown."""
+        if self._transport is None or not self.peer_host or is_loopback(self.peer_host):
+            return True
+        local = cast("tuple[str, int] | None", self._transport.get_extra_info("sockname"))
+        return local is None or local[0] == self.peer_host
 
     def log_fields(self) -> Fields:
         return {"peer": self.peer}

@@ -15,6 +15,7 @@ from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.duplicate_ids import DuplicateIds
 from casty.network.roles import Role
 from casty.node.address import Address, parse_address
+from casty.node.options import is_loopback
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
 
@@ -120,6 +121,19 @@ def address_of(connection: Connection, hello: Hello) -> Address:
     """Return the address in a hello, replacing a wildcard host with the peer's IP address (spec PEER-4)."""
     address = parse_address(hello.address)  # `check_hello` has checked it
     return Address(connection.peer_host, address.port) if address.is_wildcard else address
+
+
+def listed_address(text: str, source: Connection | None) -> Address:
+    """Return the address to dial for an entry of a peer list. Raise ValueError if `text` is invalid.
+
+    `source` is the connection on which the list arrived, or None if this node stored the list itself. A
+    loopback host means the machine that wrote the list (spec PEER-22). If that is this machine, the host is
+    kept, because the listed node may listen on no other interface.
+    """
+    address = parse_address(text)
+    if source is not None and is_loopback(address.host) and not source.is_on_same_machine:
+        return Address(source.peer_host, address.port)
+    return address
 
 
 def remove_connection(

@@ -6,7 +6,7 @@ import os
 import re
 from dataclasses import dataclass
 from functools import cached_property
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -242,9 +242,12 @@ def default_node_id(address: Address, machine: str) -> NodeId:
 def is_loopback(host: str) -> bool:
     """Whether only this machine can connect to the host."""
     try:
-        return ip_address(host).is_loopback
+        ip = ip_address(host)
     except ValueError:
-        return host == "localhost"
+        return host.lower() == "localhost"
+    if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
+        return ip.ipv4_mapped.is_loopback  # early releases of Python 3.12 do not unwrap ::ffff:127.0.0.1
+    return ip.is_loopback
 
 
 def random_from(seed: int | None, node_id: str, purpose: str) -> Random:

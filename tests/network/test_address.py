@@ -81,8 +81,10 @@ def test_the_default_node_id_is_the_address() -> None:
 
 def test_is_loopback_accepts_only_loopback_hosts() -> None:
     """`is_loopback` is true for localhost, 127.x.x.x and ::1, and false for wildcard and remote hosts."""
-    assert all(map(is_loopback, ("127.0.0.1", "127.1.2.3", "::1", "localhost")))
-    assert not any(map(is_loopback, ("0.0.0.0", "::", "192.168.1.1", "example.org")))
+    assert all(map(is_loopback, ("127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1", "localhost")))
+    assert not any(
+        map(is_loopback, ("0.0.0.0", "::", "192.168.1.1", "::1:2", "::ffff:10.0.0.1", "127.example.org"))
+    )
 
 
 def test_batches_and_chunks_fit_the_smallest_frame() -> None:

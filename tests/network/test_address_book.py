@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from casty.network.address_book import (
     DIALS_MAX,
     FORGET_CLIENT_AFTER,
@@ -29,9 +31,15 @@ def book(*seeds: Address, member: bool = False) -> AddressBook:
     return AddressBook(NodeId("me"), ME, seeds, member=member, random=Random(1))
 
 
-def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
-    """PEER-2: The backoff starts at 0.1 s and doubles up to 10 s, with jitter. A seed is retried forever."""
-    known = book(ONE, ME)
+@pytest.mark.parametrize(("is_seed", "longest"), [(True, 1.0), (False, 10.0)])
+def test_seeds_and_members_are_redialed_forever_with_backoff(is_seed: bool, longest: float) -> None:
+    """PEER-2, PEER-23: The backoff starts at 0.1 s and doubles up to 10 s, or 1 s for a seed, with jitter."""
+    if is_seed:
+        known = book(ONE, ME)
+    else:
+        known = book()
+        known.learn(A, ONE, 0.0)
+        known.keep([server(A)])
     dial = Dial(ONE, "actor")
     assert known.due(0.0) == [dial]
     assert known.due(0.0) == []  # the dial is in flight
@@ -46,9 +54,9 @@ def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
         waits.append(due - now)
         now = due
     for attempt, wait in enumerate(waits):
-        full = min(0.1 * 2**attempt, 10.0)
+        full = min(0.1 * 2**attempt, longest)
         assert full / 2 <= wait <= full
-    assert len({wait / min(0.1 * 2**n, 10.0) for n, wait in enumerate(waits)}) > 6  # jitter
+    assert len({wait / min(0.1 * 2**n, longest) for n, wait in enumerate(waits)}) > 6  # jitter
     now += 100 * FORGET_PEER_AFTER
     known.failed(dial, now)
     assert known.due(now + 10) == [dial]
@@ -56,7 +64,8 @@ def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
 
 def test_a_node_that_says_hello_is_dialed_at_once() -> None:
     """PEER-2: A hello shows that the node is back, so the next dial skips the backoff."""
-    known = book(ONE, member=True)
+    known = book(member=True)
+    known.learn(A, ONE, 0.0)
     now = 0.0
     for _ in range(12):
         for dial in known.due(now):
@@ -76,7 +85,7 @@ def test_node_reported_to_be_up_is_dialed_without_backoff() -> None:
     """PEER-2, PEER-15: When an unreachable node is reported to be up, the next dial skips the backoff, so
     that a client finds a new leader quickly.
     """
-    known = book(ONE)
+    known = book()
     known.record_hello(A, ONE, member=True, now=0.0)
     now = 0.0
     for _ in range(12):

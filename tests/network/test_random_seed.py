@@ -97,6 +97,7 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
     """PEER-2: The backoff's jitter comes from the seed, so that a run can be reproduced."""
     monkeypatch.setattr(book, "BACKOFF_MIN", 1_000_000)
     monkeypatch.setattr(book, "BACKOFF_MAX", 1_000_000)
+    monkeypatch.setattr(book, "SEED_BACKOFF_MAX", 1_000_000)
     async with Listener() as absent:
         await absent.stop_listening()
         with seeded(7):

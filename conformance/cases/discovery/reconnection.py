@@ -21,7 +21,7 @@ EARLY_SECONDS: Final = 3.0
 async def hello_cancels_the_backoff(env: CaseEnv) -> None:
     """A node that is backing off from a peer redials immediately when that peer sends a hello.
 
-    given: n2, the seed of n1, has closed seven connections of one lane without a hello
+    given: n2, which n1 knows from a peer list, has closed seven connections of one lane without a hello
     when: n2 dials n1 and sends a hello
     expect: n1 dials n2 within 15 pauses of 0.1 s, after each of which it answers a ping
     why: otherwise a node that returns waits up to 10 s for the connections of the others
@@ -29,7 +29,10 @@ async def hello_cancels_the_backoff(env: CaseEnv) -> None:
     n2 = env.peer("n2")
     n2.member = False  # n1 may dial a member at once in any case, for a lane that it has not tried yet
     n2.answers_hello = False
-    scripted = await env.scripted(launch=env.launch(seeds=[await n2.listen()]))
+    scripted = await env.scripted()
+    n3 = env.peer("n3")
+    await scripted.meet(n3)
+    n3.raft.send(n3.peers(("n2", await n2.listen())))  # the backoff for a seed would stay too short (PEER-23)
     client = await scripted.client()
     failed = Counter[str | None]()
     while max(failed.values(), default=0) < ATTEMPTS:
