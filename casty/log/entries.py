@@ -14,6 +14,7 @@ from typing import Final
 from casty.errors import MessageTooLargeError
 from casty.raft.types import Entry, EntryKind, Index
 from casty.values.packing import ScalarReader, broken_rule, unpack
+from casty.wire.frames import TOO_LARGE_ADVICE
 
 MARK: Final = b"\xc1"
 
@@ -92,4 +93,6 @@ def check_size(size: int, frame_max: int) -> None:
     """Raise MessageTooLargeError if a command of `size` bytes would not fit in a frame."""
     limit = frame_max - COMMAND_OVERHEAD
     if size > limit:
-        raise MessageTooLargeError(f"the command has {size:,} bytes; the limit is {limit:,}")
+        raise MessageTooLargeError(
+            f"the command has {size:,} bytes; the limit is {limit:,}: {TOO_LARGE_ADVICE}"
+        )

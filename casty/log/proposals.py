@@ -34,6 +34,8 @@ from casty.values.value_codec import ValueCodec
 type Done = Callable[[CastyError | None], None]
 """Completion callback of a proposal. It receives None once the command is applied, or an error."""
 
+_RETRY_ADVICE = "a retry may apply it twice, so retry only if the apply callback deduplicates commands by id"
+
 
 class Proposals:
     """Proposes commands to Raft and reports each outcome to its caller."""
@@ -145,7 +147,9 @@ class Proposals:
             return False
         except DeadlineExceededError:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be applied"
-            raise CommitUncertainError(self._applier.monitor.explain(text)) from None
+            raise CommitUncertainError(f"{self._applier.monitor.explain(text)}; {_RETRY_ADVICE}") from None
+        except CommitUncertainError as error:
+            raise CommitUncertainError(f"{error}; {_RETRY_ADVICE}") from error.__cause__
         return True
 
     async def _append(self, data: bytes, deadline: float | None) -> None:

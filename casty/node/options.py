@@ -239,6 +239,12 @@ def default_node_id(address: Address, machine: str) -> NodeId:
     return NodeId(re.sub(r"[^A-Za-z0-9._:-]", "-", f"{host}:{address.port}")[-p.NODE_ID_BYTES_MAX :])
 
 
+def has_default_form(node_id: NodeId) -> bool:
+    """Return whether a node id has the form `host:port`, like those from `default_node_id`."""
+    host, _, port = node_id.rpartition(":")
+    return bool(host) and port.isdigit()
+
+
 def is_loopback(host: str) -> bool:
     """Whether only this machine can connect to the host."""
     try:

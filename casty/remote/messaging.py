@@ -13,6 +13,7 @@ from typing import Any
 
 from casty.actor import ActorRef, Progress, Terminated
 from casty.base import _protocol as p
+from casty.base.addresses import is_reserved
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.futures import fail, resolve
 from casty.base.internal import Internal
@@ -38,6 +39,7 @@ from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.network.roles import ANY_ROLE, MEMBER, OF_MEMBERS, Role
 from casty.node.node import Node
+from casty.node.options import has_default_form
 from casty.raft.types import NodeId
 from casty.remote.ask_errors import add_context, application_error, decode_error, encode_effect, encode_error
 from casty.remote.lookup import Lookups
@@ -308,7 +310,7 @@ class RemoteMessaging(MeshObserver):
         if connection is None or self.reaching:
             connection = await self._wait_for_connection(node_id, role, REACH_SECONDS)
         if connection is None:
-            self._dead_letter(message, address, node_id, self._why_unreachable(node_id, role))
+            self._dead_letter(message, address, node_id, self._why_unreachable(node_id, role, address))
         elif connection.out.is_busy:
             try:
                 await connection.out.wait_writable(lambda: connection.send(frame))
@@ -353,7 +355,7 @@ class RemoteMessaging(MeshObserver):
             await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
             if address in OF_MEMBERS and self._lacks_role(node_id, role):
                 raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, a non-member node")
-            raise self._not_asked(node_id, address, kind, self._why_unreachable(node_id, role))
+            raise self._not_asked(node_id, address, kind, self._why_unreachable(node_id, role, address))
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
         if connection.out.is_busy:
@@ -466,10 +468,15 @@ class RemoteMessaging(MeshObserver):
         """Return whether a peer is connected under `node_id`, but with a role lower than `role`."""
         return self.reaches(node_id, ANY_ROLE) and not self.reaches(node_id, role)
 
-    def _why_unreachable(self, node_id: NodeId, role: Role) -> str:
-        """Explain why there is no connection to a node with at least `role`."""
+    def _why_unreachable(self, node_id: NodeId, role: Role, address: str) -> str:
+        """Explain why a message for the actor at `address` has no connection to a node with at least `role`."""
         if self._lacks_role(node_id, role):
             return f"node {node_id} is not connected: the peer that uses its id lacks the role {role}"
+        if has_default_form(node_id) and not is_reserved(address):
+            return (
+                f"node {node_id} is not connected (if it has restarted on another host or port, its default id "
+                "may have changed: look the actor up again, or give the node a fixed node_id)"
+            )
         return f"node {node_id} is not connected"
 
     def _is_connecting(self, node_id: NodeId) -> bool:

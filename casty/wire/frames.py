@@ -22,6 +22,11 @@ _NAME_BYTES_MAX: Final = 0xFFFF
 _FORMAT_BYTES_MAX: Final = 0xFFFF_FFFF
 """The largest size that the 32-bit payload length field can represent."""
 
+TOO_LARGE_ADVICE: Final = (
+    "raise max_frame_size on every node, or split the data "
+    f"(a client never sends more than {FRAME_BYTES_MAX >> 20} MiB)"
+)
+
 
 class Frame(NamedTuple):
     """A protocol frame. Its type, which is not validated here, determines what the name and payload mean."""
@@ -44,7 +49,8 @@ def encode_frame(type: int, name: str, payload: bytes, frame_bytes_max: int = _F
     if size > frame_bytes_max:
         kind = TYPE_NAMES.get(type, f"type {type}")
         raise MessageTooLargeError(
-            f"cannot send this {kind} frame of {size:,} bytes; the limit is {frame_bytes_max:,}"
+            f"cannot send this {kind} frame of {size:,} bytes; the limit is {frame_bytes_max:,}: "
+            f"{TOO_LARGE_ADVICE}"
         )
     return _HEAD.pack(type, name_length) + name_bytes + _LENGTH.pack(length) + payload
 

@@ -97,7 +97,9 @@ async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
     async with cluster(election_timeout=1.0) as nodes:
         leader = await leader_of(nodes)
         await asyncio.gather(*(each.shutdown() for each in others(nodes, leader)))
-        with pytest.raises(CommitUncertainError, match=r"within 0\.01 s; it may still be applied"):
+        with pytest.raises(
+            CommitUncertainError, match=r"within 0\.01 s; it may still be applied.* retry only if"
+        ):
             await leader.append_command("x", timeout=0.01)
         with pytest.raises(CommitUncertainError, match="leadership was lost"):
             await within(leader.append_command("x", timeout=None))

@@ -20,7 +20,7 @@ from casty import (
 )
 from casty.base import _protocol as p
 from tests.cluster.actors import Clumsy, Counter, Echo, Mute, Odd, Quitter, spawned
-from tests.cluster.harness import client, dialled, meshed, pair, until, within
+from tests.cluster.harness import client, dialled, free_port, meshed, pair, until, within
 from tests.remote.inside import messaging_of
 from tests.support.peers import dialling, peer_of
 
@@ -61,6 +61,21 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
         ):
             await b.ref("Echo", node="x").ask(1)
         assert len(messaging_of(a).asks) == len(messaging_of(b).asks) == 0
+
+
+async def test_a_ref_to_a_changed_default_id_gets_advice_that_works() -> None:
+    """A node that restarts on another port has a new default id, under which `lookup` finds its actors."""
+    async with client(node_id="a") as a:
+        async with client(a, port=free_port()) as before:
+            await before.spawn(Echo, name="echo")
+            stale = await a.lookup("echo")
+        await until(lambda: not a.peers)
+        async with client(a, port=free_port()) as after:
+            await after.spawn(Echo, name="echo")
+            with pytest.raises(NodeUnreachableError, match="look the actor up again, or give the node a fixed"):
+                await stale.ask(1)
+            fresh = await a.lookup("echo")
+            assert await fresh.ask(1) == 1
 
 
 async def test_the_text_of_an_exception_may_contain_anything(caplog: pytest.LogCaptureFixture) -> None:

@@ -372,7 +372,8 @@ def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
     codec = MessageCodec(value_codec(), frame_bytes_max=1000)
     assert len(codec.encode(ActorMessage("a", b"x" * 989))) == 1000
     with pytest.raises(
-        MessageTooLargeError, match=r"^cannot send this ACTOR_MSG frame of 1,001 bytes; the limit is 1,000$"
+        MessageTooLargeError,
+        match=r"^cannot send this ACTOR_MSG frame of 1,001 bytes; the limit is 1,000: raise max_frame_size",
     ):
         codec.encode(ActorMessage("a", b"x" * 990))
 

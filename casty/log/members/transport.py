@@ -56,9 +56,7 @@ class RaftTransport(MeshObserver):
                 else:
                     frame = wire.encode_raft(self._node.identity.node_id, message)
             except MessageTooLargeError as error:  # the limit was higher when the command was appended
-                text = (
-                    f"node {connection.node_id} cannot be brought up to date: {error}; increase max_frame_size"
-                )
+                text = f"node {connection.node_id} cannot be brought up to date: {error}"
                 self._log.error(text, key=("unsendable", connection.node_id), peer=connection.peer)
                 continue
             frames.setdefault(connection, []).append(frame)

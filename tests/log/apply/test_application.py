@@ -28,7 +28,9 @@ async def test_a_command_too_large_for_a_frame_is_not_appended() -> None:
         leader = await append(nodes, largest)
         await until(lambda: all(recorder.commands == [largest] for recorder in recorders))
         before = [_last(each) for each in nodes]
-        with pytest.raises(MessageTooLargeError, match=r"64,513 bytes; the limit is 64,512"):
+        with pytest.raises(
+            MessageTooLargeError, match=r"64,513 bytes; the limit is 64,512: raise max_frame_size"
+        ):
             await leader.append_command(largest + b"x")
         assert [_last(each) for each in nodes] == before
         assert await within(leader.append_command("next"))

@@ -50,7 +50,9 @@ async def test_a_disk_error_ends_the_block_and_all_inflight_calls(
             begun.append(asyncio.create_task(alone.append_command("y", timeout=None)))
             await asyncio.sleep(BOUND)
     for call in begun:
-        with pytest.raises(CommitUncertainError, match=r"may still be committed; Raft has stopped .* on fire"):
+        with pytest.raises(
+            CommitUncertainError, match=r"may still be committed; Raft has stopped .* on fire.* retry only if"
+        ):
             await call
     assert not alone.is_leader
     with pytest.raises(StorageError):
