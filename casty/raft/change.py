@@ -24,7 +24,8 @@ from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 ABSENT_TIMEOUTS = 5
 """The number of election timeouts after which a server is considered lost.
 
-The time counts from when a different server connected with the same node id.
+The time counts from when a different server connected with the same node id, even if that was before this
+leader's election. Otherwise, frequent elections could postpone the replacement forever.
 """
 
 
@@ -236,8 +237,8 @@ def replace_lost_servers(state: State, leadership: Leadership) -> None:
     since = state.now - ABSENT_TIMEOUTS * state.options.election_ms
     present = {
         server.node_id: server
-        for server, progress in leadership.progress.items()
-        if server in state.connected and progress.connected_at <= since
+        for server in leadership.progress
+        if server in state.connected and state.connected_at[server.node_id] <= since
     }
     voters, learners = (
         tuple(present.get(server.node_id, server) for server in servers)

@@ -19,7 +19,7 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
         progress = Progress(server, first, state.now)
         leadership.progress[server] = progress
         if server in state.connected:
-            progress.connect(state.connected[server], state.log.base_index, state.now)
+            progress.connect(state.connected[server], state.log.base_index)
 
 
 def _followers(state: State, leadership: Leadership) -> set[ServerId]:
@@ -82,6 +82,7 @@ def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:
         other: boot for other, boot in state.connected.items() if other.node_id != server.node_id
     }
     state.connected[server] = boot_id
+    state.connected_at[server.node_id] = state.now
     leadership = state.leadership
     if leadership is None:
         return
@@ -91,12 +92,15 @@ def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:
     known = leadership.progress.get(server)
     refresh_followers(state, leadership, Index(state.log.last_index + 1))
     if known is not None:
-        known.connect(boot_id, state.log.base_index, state.now)
+        known.connect(boot_id, state.log.base_index)
 
 
 def on_disconnected(state: State, server: ServerId) -> None:
     """Record that the connection to `server` was lost, along with its in-flight requests and responses."""
-    if state.connected.pop(server, None) is not None and state.leadership is not None:
+    if state.connected.pop(server, None) is None:
+        return
+    del state.connected_at[server.node_id]
+    if state.leadership is not None:
         progress = state.leadership.progress.get(server)
         if progress is not None:
             progress.disconnect()

@@ -105,8 +105,6 @@ class Progress:
     """The sequence number of the latest AppendEntries request that the follower responded to."""
     asked_at_seq: int = -1
     """The leader's sequence number when `answered_after` last scheduled a heartbeat for this follower."""
-    connected_at: Millis = Millis(0)
-    """When the follower last connected."""
     boot_id: bytes = b""
     """Identifies the follower process that these fields describe. Empty until it connects."""
     match: Index = Index(0)
@@ -136,7 +134,7 @@ class Progress:
     loaded: tuple[Entry, ...] = ()
     """The entries from `next` on, if they were read from the disk (see `casty.raft.old_entries`)."""
 
-    def connect(self, boot_id: bytes, base_index: Index, now: Millis) -> None:
+    def connect(self, boot_id: bytes, base_index: Index) -> None:
         """Start replicating over a new connection.
 
         If the follower has restarted, reset its match index. To detect data loss, the first probe then
@@ -150,7 +148,6 @@ class Progress:
             if 0 < self.acknowledged >= base_index:
                 begin = Index(self.acknowledged + 1)
         self.boot_id = boot_id
-        self.connected_at = now
         self.probe(begin)
         self.due = True
 
