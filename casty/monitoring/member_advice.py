@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from casty.base.text import in_units, printable
+from casty.log.notices import LOST_MAJORITY_ADVICE
 from casty.monitoring.alerts import Alert, Severity, command_line
 from casty.monitoring.formatting import sentence
 from casty.monitoring.report import GONE, RESTORED_INDEX_MIN, Report, State
@@ -47,14 +48,15 @@ def member_alerts(report: Report, others: Iterator[str], options: str) -> Iterat
     affected = _members_by_problem(report)
     last_loss = next((state for state in reversed(affected) if state in GONE), None)
     for state, node_ids in affected.items():
-        if state is State.UNREACHABLE:
+        if state in GONE and _is_in_memory(report) and _may_have_lost_majority(report):
+            alert = Alert(_headline(node_ids, state))  # Neither restarting them nor waiting would help.
+        elif state is State.UNREACHABLE:
             alert = _unreachable_alert(report, node_ids, others, options)
         else:
             advice = {node_id: _advice_for(report, node_id, state, others, options) for node_id in node_ids}
             alert = _shared_alert(state, advice)
         if state is last_loss and _may_have_lost_majority(report):
-            text = f"{alert.text}\n  If a majority of the disks is permanently lost, see:"
-            alert = Alert(text, ("casty recover --help",))
+            alert = _with_recovery_advice(report, alert)
         if report.unavailable_reason is not None and state in _OUTAGE_CAUSES:
             alert = alert._replace(severity=Severity.CRITICAL)
         yield alert
@@ -78,6 +80,20 @@ def _voter_states(report: Report) -> list[State]:
 def _may_have_lost_majority(report: Report) -> bool:
     _, _, needed = report.voters
     return report.spare < 0 and sum(state not in GONE for state in _voter_states(report)) < needed
+
+
+def _is_in_memory(report: Report) -> bool:
+    """Return whether some members answer, and none of them has a data directory."""
+    statuses = [report.nodes.get(node_id) for node_id in report.members]
+    return {status["disk"] for status in statuses if status} == {False}
+
+
+def _with_recovery_advice(report: Report, alert: Alert) -> Alert:
+    """Extend an alert about lost members with what to do if the majority is gone for good."""
+    if _is_in_memory(report):
+        return Alert(f"{alert.text}\n  {sentence(LOST_MAJORITY_ADVICE)}")
+    text = f"{alert.text}\n  If a majority of the disks is permanently lost, see:"
+    return Alert(text, ("casty recover --help",))
 
 
 def _headline(node_ids: Sequence[str], state: State) -> str:

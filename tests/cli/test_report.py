@@ -86,6 +86,15 @@ def test_no_command_is_proposed_that_needs_a_leader() -> None:
     assert "casty recover" in text(report)
 
 
+def test_in_memory_cluster_without_a_majority_is_told_only_to_restart_all_nodes() -> None:
+    members = rows("n1", "n2", "n3", lost="n2")
+    nodes = {name: answer(name, members, None, disk=False, replaces=True) for name in ("n1", "n2")}
+    advice = text(Report({**nodes, "n3": None}))
+    assert advice.count("stop all nodes and then start them again") == 1
+    for useless in ("casty recover", "casty members", "automatically", "Start it again"):
+        assert useless not in advice
+
+
 def test_report_without_a_leader_but_with_all_voters_shows_an_election() -> None:
     members = rows("n1", "n2", "n3")
     report = Report({name: answer(name, members, None) for name in ("n1", "n2", "n3")})

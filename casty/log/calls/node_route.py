@@ -38,7 +38,8 @@ class NodeRoute(LeaderRoute):
     def connection(self) -> Connection:
         leader = self._cluster.leader_id
         if leader is None:
-            raise NotExecutedError("; ".join(["no leader is known", *self._mesh.refusals.reasons()]))
+            details = [*self._mesh.refusals.reasons(), *self._cluster.quorum_advice()]
+            raise NotExecutedError("; ".join(["no leader is known", *details]))
         connection = self._remote.connection_to(leader, MEMBER)
         if connection is None:
             raise NotExecutedError(f"the leader, {leader}, is not connected")

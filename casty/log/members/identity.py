@@ -12,6 +12,7 @@ from casty.log.members.health import wall_clock
 from casty.log.members.poison_messages import PoisonDetector
 from casty.log.members.schema_gossip import SchemaGossip
 from casty.log.members.stale_data_guard import StaleDataGuard
+from casty.log.notices import LOST_MAJORITY_ADVICE
 from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import Connection
 from casty.network.handshake import cluster_mismatch
@@ -20,6 +21,7 @@ from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.events import Discovered
+from casty.raft.quorum import quorum_of
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.wire.messages import Hello, Peers
 
@@ -103,6 +105,20 @@ class ClusterIdentity(MeshObserver):
         if is_unsure and self._mesh.address_book.is_reaching_seeds:
             return None
         return self._reported_leader
+
+    def quorum_advice(self) -> list[str]:
+        """Return the advice, if any, for an error about a missing leader.
+
+        There is some only on an in-memory member whose cluster has formed and may have lost its majority.
+        """
+        if self._loop.raft is None or self._node.options.directory is not None or self.leader_id is not None:
+            return []
+        others = self._mesh.routes.clusters().keys()
+        if self.configuration is None:
+            may_be_lost = bool(others)
+        else:
+            may_be_lost = not quorum_of(self.configuration).reached({self._node.server, *others})
+        return [LOST_MAJORITY_ADVICE] if may_be_lost else []
 
     def on_leader(self, observer: Callable[[], None]) -> None:
         """Register a function to be called when the leader changes or is lost."""
