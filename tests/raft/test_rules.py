@@ -20,6 +20,7 @@ OUTSIDE_THE_CORE = {
     "COMMIT-9": "the shell's state machines: tests/log/members/test_health.py",
     "ELECT-4": "the shell's clock: tests/cluster",
     "FORM-14": "the store's ids: tests/storage/test_stores.py",
+    "MEMBERS-16": "the shell's shutdown: tests/cluster/test_rolling_restart.py",
     "PERSIST-4": "the store's errors: tests/storage; the exit status: tests/processes",
     "PERSIST-5": "what is found at the start: tests/storage; the exit status: tests/processes",
     "PERSIST-6": "the store's syncs: tests/storage",
