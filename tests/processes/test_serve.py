@@ -21,6 +21,7 @@ def check(program: str, event_loop: str, output: str, status: int, *, under: tup
     command = [*under, sys.executable, "-um", "tests.processes.serving", program, event_loop]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=BOUND)
     assert (done.stdout.split(), done.returncode) == (output.split(), status), done.stderr
+    assert "Traceback" not in done.stderr
 
 
 @pytest.mark.slow
