@@ -11,11 +11,11 @@ import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
-from casty import DistributedActorSystem
+from casty import DistributedActorSystem, StorageError
 from casty.base._protocol import PENDING_HELLOS_MAX
 from casty.network import listener as listener_module
 from casty.network.connection import Connection
@@ -294,3 +294,10 @@ async def test_nodes_connect_under_a_fake_file_system() -> None:
             DistributedActorSystem("127.0.0.1", 0, [str(seed.listen)]) as other,
         ):
             await meshed(seed, other)
+
+
+@pytest.mark.real_time
+async def test_data_directory_on_a_fake_file_system_is_refused(tmp_path: Path) -> None:
+    """pyfakefs replaces the name `os` in every module with an object of its own."""
+    with patch("casty.base.disk.os", Mock(wraps=os)), pytest.raises(StorageError, match="omit persistence_dir"):
+        await DistributedActorSystem("127.0.0.1", 0, persistence_dir=tmp_path).serve()
