@@ -314,6 +314,19 @@ def test_loopback_host_needs_no_tls(host: str) -> None:
     assert settings_from(parse(["node", "--host", host, "--advertise", "n1:8001"]), {}).host == host
 
 
+@pytest.mark.parametrize("address", ["0.0.0.0:9400", "[::]:0", "10.0.0.1:9400", "localhost.example.org:80"])
+def test_browsing_on_a_non_loopback_address_needs_insecure_even_with_tls(address: str) -> None:
+    environment = {"CASTY_HTTP": address, "CASTY_TLS_CERT": "a", "CASTY_TLS_KEY": "b", "CASTY_TLS_CA": "c"}
+    command = ["node", "--http-browse"]
+    with pytest.raises(ValueError, match=r"CASTY_HTTP is .* --http-browse would show all stored data"):
+        settings_from(parse(command), environment)
+
+    tls = settings_from(parse(["node"]), environment).tls
+    for remedy in ("--insecure", "--http=9400", "--http=[::1]:9400"):
+        settings = settings_from(parse([*command, remedy]), environment)
+        assert (settings.http_browse, settings.tls) == (True, tls)
+
+
 def test_insecure_does_not_turn_tls_off() -> None:
     environment = {"CASTY_TLS_CERT": "a", "CASTY_TLS_KEY": "b", "CASTY_TLS_CA": "c"}
     assert settings_from(parse(["node", "--host", "0.0.0.0", "--insecure"]), environment).tls is not None

@@ -308,7 +308,7 @@ class Settings:
         False,
         _boolean,
         "",
-        "allow a non-loopback host without TLS; anyone who can reach the port has full access",
+        "allow a non-loopback address without TLS, or with --http-browse; never turns TLS off",
     )
     http: str | None = _row(
         None,
@@ -451,6 +451,14 @@ def _check_combination(settings: Settings, found: Mapping[str, SourcedValue]) ->
             f"{found['host'].source} is {settings.host!r:.80}, which is not a loopback address, and without "
             "TLS anyone who can reach the node has full access; pass --tls-cert, --tls-key and --tls-ca "
             "(see `casty certificates --help`), or --insecure (CASTY_INSECURE=1) if you trust the whole network"
+        )
+    is_http_exposed = settings.http is not None and not is_loopback(http_address(settings.http).host)
+    if settings.http_browse and is_http_exposed and not settings.insecure:
+        raise ValueError(
+            f"{found['http'].source} is {settings.http!r:.80}, which is not a loopback address, and "
+            f"{found['http_browse'].source} would show all stored data to anyone who can reach it, because TLS "
+            "does not cover the HTTP port; turn browsing off, give --http a loopback address, or pass "
+            "--insecure (CASTY_INSECURE=1) if you trust the whole network"
         )
     if settings.heartbeat_interval >= settings.election_timeout:
         heartbeat, election = (
