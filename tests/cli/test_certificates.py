@@ -13,6 +13,7 @@ import pytest
 
 from casty import TLS
 from casty.cli.main import main
+from casty.network.revocations import read_revocations
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from tests.cli.commands import casty, casty_until
@@ -114,7 +115,55 @@ def test_a_key_of_another_authority_can_be_revoked(tmp_path: Path) -> None:
         shutil.copy(tls.key, tmp_path / f"{name}.key")
     assert make(tmp_path, "--revoke web") == 0
     assert [is_revoked(tmp_path, name) for name in ("web", "n1")] == [True, False]
-    assert not (tmp_path / "authorities").exists()
+    assert not list(tmp_path.glob("authorities/*.key"))
+    (tmp_path / "n1.pem").unlink()
+    assert make(tmp_path, "--revoke n1") == 0
+
+
+@pytest.mark.parametrize("origin", ["issued", "seen"])
+def test_deleted_certificates_keep_their_limits_and_can_be_revoked(
+    origin: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-134] This includes the certificates of 0.6, which kept no copies, once a command has seen them."""
+    assert make(tmp_path, "--member n1") == 0
+    assert make(tmp_path, "--worker mail --only job:Mail") == 0
+    if origin == "seen":
+        shutil.rmtree(tmp_path / "authorities/issued")
+        (tmp_path / "both.pem").write_bytes(b"".join(path.read_bytes() for path in tmp_path.glob("n1.*")))
+        assert make(tmp_path, "") == 0
+        assert b"PRIVATE KEY" not in (tmp_path / "authorities/issued/both.pem").read_bytes()
+
+    key_hashes = set[str]()
+    for words in ("--worker mail", "--worker mail", "--revoke mail"):
+        holder = Caller.of(read_pem((tmp_path / "mail.pem").read_bytes()))
+        assert holder.scope is not None
+        assert holder.scope.entries == {"job:Mail"}
+        key_hashes |= holder.key_hashes
+        for path in list(tmp_path.glob("mail.*")):
+            path.unlink()
+        assert make(tmp_path, "--administrator mail") == 64
+        assert make(tmp_path, words) == 0
+    assert len(key_hashes) == 3
+    assert read_revocations((tmp_path / "ca.pem").read_bytes()).keys() == key_hashes
+
+    (tmp_path / "n1.pem").unlink()
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
+    assert make(tmp_path, "--revoke n1") == 1
+
+
+def test_neither_an_old_file_nor_a_damaged_copy_lifts_limits(tmp_path: Path) -> None:
+    file = tmp_path / "web.pem"
+    assert make(tmp_path, "--client web") == 0
+    unlimited = file.read_bytes()
+    (tmp_path / "web.key").unlink()
+    assert make(tmp_path, "--revoke web --client web --only order") == 0
+    file.write_bytes(unlimited)
+    assert make(tmp_path, "--client web") == 0
+    assert Caller.of(read_pem(file.read_bytes())).scope is not None
+
+    file.unlink()
+    (tmp_path / "authorities/issued/web.pem").write_bytes(b"")
+    assert make(tmp_path, "--client web") == 64
 
 
 def test_limits_survive_renewal_and_can_only_be_widened(
@@ -165,6 +214,7 @@ def test_usage_errors_are_explained(
     for folder, words, status, text in (
         (tmp_path, "--member a --client a", 64, "names must be unique"),
         (tmp_path, "--member ca", 64, "not 'ca' or 'authorities'"),
+        (tmp_path, "--member N1", 64, "only in case"),
         (tmp_path, "--member ../a", 64, "a name is"),
         (tmp_path, "--revoke n2", 64, "there is no certificate in"),
         (tmp_path, "--revoke ca", 64, "cannot revoke 'ca'"),

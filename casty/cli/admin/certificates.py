@@ -2,7 +2,7 @@
 
 DIR/ca.pem lists the trusted CAs and the revoked keys, and each identity gets DIR/NAME.pem and DIR/NAME.key.
 CA keys live in DIR/authorities, so copying the files in DIR does not leak them. The newest CA signs new
-certificates.
+certificates. `inventory` remembers them after their files have been moved.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from casty.base import native
 from casty.base.addresses import has_key, is_reserved
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.cli.admin import revocation
+from casty.cli.admin.inventory import Entry, Inventory, write_pem
 from casty.cli.admin.members import is_confirmed
 from casty.cli.exit_status import EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cli.output import say, warn
 from casty.errors import ChangeRefusedError
 from casty.network.roles import WORKER, Role
 from casty.network.scopes import JOB_PREFIX, Scope
-from casty.network.x509 import Caller, hash_key, read_pem
+from casty.network.x509 import hash_key
 
 AUTHORITY_DAYS: Final = 3650
 
@@ -124,13 +124,15 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     own = folder / "authorities"
     trusted = folder / "ca.pem"
     now = datetime.now(UTC)
-    revoking = revocation.keys_to_revoke(folder, arguments.revoke)
+    inventory = Inventory(folder)
+    revoking = revocation.keys_to_revoke(inventory, arguments.revoke)
     revoked = revocation.revocations_in(trusted).keys() | revoking.keys()
-    scopes = {name: _scope_for(folder / f"{name}.pem", role, requested, revoked) for name, role in wanted}
+    scopes = {name: _scope_for(inventory, name, role, requested, revoked) for name, role in wanted}
     for name, _ in wanted:
         _check_not_revoked(folder / f"{name}.key", revoked)
     if revoking:
-        yield from _revoke(folder, revoking, skip_prompt=arguments.yes)
+        yield from _revoke(inventory, revoking, skip_prompt=arguments.yes)
+        inventory.save()
         if not (wanted or arguments.new_authority or arguments.drop_old_authorities):
             return  # the CA's key is not needed, and another CA's is not here
     number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
@@ -148,37 +150,40 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         existing = b""
         if trusted.exists():
             existing = trusted.read_bytes() + b"\n"
-        _write(trusted, existing + pem)
-        _write(own / f"{number}.pem", pem)
+        write_pem(trusted, existing + pem)
+        write_pem(own / f"{number}.pem", pem)
         yield f"{trusted}: trusts a new authority. Keep {own} secret; no node needs it"
     pem = (own / f"{number}.pem").read_bytes()
     authority = Authority(x509.load_pem_x509_certificate(pem), _read_key(own / f"{number}.key"))
     end = min(now + timedelta(arguments.days), authority.certificate.not_valid_after_utc)
     if wanted and end <= now:
         raise ValueError("the certificate authority has expired; create a new one with --new-authority")
+    inventory.save()
     for name, role in wanted:
         key = _key(folder / f"{name}.key")
-        yield from _keep_replaced(folder / f"{name}.pem", key, revoked, now)
+        yield from _keep_replaced(inventory, name, key, revoked, now)
         hosts = [host.replace("{name}", name) for host in arguments.host]
         scope = scopes[name]
         certificate = authority.issue(name, role, key, (now - BACKDATE, end), hosts, scope=scope)
-        _write(folder / f"{name}.pem", certificate)
+        inventory.add(name, Entry.parse(certificate))
+        inventory.save()
+        write_pem(folder / f"{name}.pem", certificate)
         limits = "" if scope is None else f", limited to {scope}"
         yield f"{folder / name}.pem, {name}.key: {role}{limits}, until {end:%Y-%m-%d}"
     if arguments.drop_old_authorities:
-        _write(trusted, revocation.with_revocations(revocation.revocations_in(trusted).values(), pem))
+        write_pem(trusted, revocation.with_revocations(revocation.revocations_in(trusted).values(), pem))
         yield f"{trusted}: trusts only the newest authority"
 
 
-def _revoke(folder: Path, keys: dict[str, str], *, skip_prompt: bool) -> Iterator[str]:
+def _revoke(inventory: Inventory, keys: dict[str, str], *, skip_prompt: bool) -> Iterator[str]:
     """Add keys to the CA file's revocations. Raise ChangeRefusedError if the operator declines."""
-    trusted = folder / "ca.pem"
+    trusted = inventory.folder / "ca.pem"
     new = keys.keys() - revocation.revocations_in(trusted).keys()
-    if warning := revocation.member_warning(folder, new):
+    if warning := revocation.member_warning(inventory, new):
         yield warning
         if not skip_prompt and not is_confirmed():
             raise ChangeRefusedError("not confirmed; nothing was changed. Pass --yes to skip the prompt")
-    _write(trusted, revocation.add_revocations(trusted, keys))
+    write_pem(trusted, revocation.add_revocations(trusted, keys))
     for key_hash, name in keys.items():
         yield f"{trusted}: {'revokes' if key_hash in new else 'already revokes'} the key of {name}"
     yield f"Distribute {trusted} to all nodes and clients. Those that run Casty 0.5 ignore revocations"
@@ -192,16 +197,18 @@ def _check_not_revoked(path: Path, revoked: Collection[str]) -> None:
         )
 
 
-def _keep_replaced(path: Path, key: Key, revoked: Collection[str], now: datetime) -> Iterator[str]:
-    """Copy a valid certificate that is about to be replaced by one for another key.
-
-    Without the copy, `--revoke` would find only the new key, and the old one would stay valid.
-    """
-    old = revocation.certificate_in(path)
-    if old is None or old.key_hash == _hash_of(key) or old.key_hash in revoked or old.expires < now.timestamp():
+def _keep_replaced(
+    inventory: Inventory, name: str, key: Key, revoked: Collection[str], now: datetime
+) -> Iterator[str]:
+    """Copy a valid certificate whose key is about to be replaced, and say how to revoke it."""
+    previous = inventory.find(name)
+    if previous is None:
         return
-    copy = revocation.path_for_replaced(path, old)
-    _write(copy, path.read_bytes())
+    old = previous.certificate
+    if old.key_hash == _hash_of(key) or old.key_hash in revoked or old.expires < now.timestamp():
+        return
+    copy = inventory.folder / f"{previous.replaced_name(name)}.pem"
+    write_pem(copy, previous.pem)
     yield f"{copy}: the previous key stays valid. Once the new one is installed, run --revoke {copy.stem}"
 
 
@@ -230,32 +237,29 @@ def _requested_scope(arguments: argparse.Namespace) -> Scope | None:
     return Scope(frozenset(entries))
 
 
-def _scope_for(path: Path, role: Role, requested: Scope | None, revoked: Collection[str]) -> Scope | None:
-    """Return the scope of the certificate that is about to be written to `path`.
+def _scope_for(
+    inventory: Inventory, name: str, role: Role, requested: Scope | None, revoked: Collection[str]
+) -> Scope | None:
+    """Return the scope of the certificate that is about to be issued to `name`.
 
     A renewal keeps the scope of the existing certificate, unless `requested` widens it. Raises ValueError if
     the new certificate would allow less than an existing one that is not revoked, or would lose its limits.
     """
-    if not path.exists():
+    previous = inventory.find(name)
+    if previous is None:
         return requested
-    try:
-        holder = Caller.of(read_pem(path.read_bytes()))
-    except (ValueError, IndexError):
-        raise ValueError(
-            f"{path} holds no readable certificate, so its limits are unknown and it is never overwritten; "
-            "move the file away"
-        ) from None
+    holder = previous.holder
     existing = holder.scope
     if existing is not None and role > WORKER:
-        raise ValueError(f"{path} is limited to {existing}, but the role {role} cannot be; use a new name")
+        raise ValueError(f"{name!r} is limited to {existing}, but the role {role} cannot be; use a new name")
     if requested is None:
         return existing
     is_narrower = existing is None or not existing.entries <= requested.entries
     if is_narrower and holder.key_hashes.isdisjoint(revoked):
         allowed = "has no limits" if existing is None else f"allows {existing}"
         raise ValueError(
-            f"{path} {allowed}, and would stay valid beside a certificate that is limited to {requested}; "
-            f"issue the limited certificate under a new name, deploy it, and then --revoke {path.stem}"
+            f"{name!r} {allowed}, and would stay valid beside a certificate that is limited to {requested}; "
+            f"issue the limited certificate under a new name, deploy it, and then --revoke {name}"
         )
     return requested
 
@@ -277,11 +281,3 @@ def _read_key(path: Path) -> Key:
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError(f"{path}: expected an elliptic-curve key without a password; move the file away")
     return key
-
-
-def _write(path: Path, pem: bytes) -> None:
-    """Replace a certificate file atomically, because a running node may be reading it."""
-    if path.exists() and b"PRIVATE KEY" in path.read_bytes():
-        raise ValueError(f"{path} holds a private key, which is never overwritten; move the file away")
-    path.with_suffix(".new").write_bytes(pem)
-    native.rename(path.with_suffix(".new"), path)

@@ -9,9 +9,10 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
+from casty.cli.admin.inventory import Inventory
 from casty.network.revocations import format_revocation, read_revocations
 from casty.network.roles import MEMBER
-from casty.network.x509 import Caller, Certificate, read_pem
+from casty.network.x509 import Certificate, read_pem
 
 
 def revocations_in(ca_file: Path) -> dict[str, str]:
@@ -40,16 +41,8 @@ def certificate_in(path: Path) -> Certificate | None:
         return None
 
 
-def path_for_replaced(path: Path, certificate: Certificate) -> Path:
-    """Return the path under which to keep the old certificate at `path` when its key is replaced.
-
-    The name is `NAME.old-HASH.pem`. Keeping the certificate allows the old key to be revoked later.
-    """
-    return path.with_name(f"{path.stem}.old-{certificate.key_hash[:8]}.pem")
-
-
-def keys_to_revoke(folder: Path, names: Iterable[str]) -> dict[str, str]:
-    """Find the public keys to revoke for the certificates called `names` in `folder`.
+def keys_to_revoke(inventory: Inventory, names: Iterable[str]) -> dict[str, str]:
+    """Find the public keys to revoke for the certificates called `names` in the inventory.
 
     The result maps the hash of each key to the name of its certificate file. It includes older keys that have
     since been replaced.
@@ -57,32 +50,28 @@ def keys_to_revoke(folder: Path, names: Iterable[str]) -> dict[str, str]:
     Raises:
         ValueError: The folder has no CA file, or no certificate for a name.
     """
+    folder = inventory.folder
     keys: dict[str, str] = {}
     for name in names:
         if name.lower() == "ca" or not re.fullmatch(r"[\w.:-]+", name, re.ASCII):
             raise ValueError(f"cannot revoke {name!r}; expected the NAME of a certificate {folder}/NAME.pem")
-        for path in (folder / f"{name}.pem", *sorted(folder.glob(f"{name}.old-*.pem"))):
-            certificate = certificate_in(path)
-            if certificate is None:
-                raise ValueError(f"cannot revoke {name!r}: there is no certificate in {path}")
-            keys[certificate.key_hash] = path.stem
+        if inventory.find(name) is None:
+            raise ValueError(f"cannot revoke {name!r}: there is no certificate in {folder / name}.pem")
+        for known, entry in sorted(inventory.entries.items()):
+            if known == name or known.startswith(f"{name}.old-"):
+                keys[entry.certificate.key_hash] = known
     if keys and certificate_in(folder / "ca.pem") is None:
         raise ValueError(f"cannot revoke: there is no CA in {folder / 'ca.pem'}; copy the nodes' CA file there")
     return keys
 
 
-def member_warning(folder: Path, key_hashes: Collection[str]) -> str | None:
-    """Return a warning if revoking `key_hashes` would disconnect a member, and otherwise None.
-
-    The members are found from the certificates in `folder`.
-    """
-    if not key_hashes:
-        return None
-    members: list[str] = []
-    for path in sorted(folder.glob("*.pem")):
-        certificate = certificate_in(path)
-        if certificate and certificate.key_hash in key_hashes and Caller.of([certificate]).role is MEMBER:
-            members.append(path.name)
+def member_warning(inventory: Inventory, key_hashes: Collection[str]) -> str | None:
+    """Return a warning if revoking `key_hashes` would disconnect a member, and otherwise None."""
+    members = [
+        name
+        for name, entry in sorted(inventory.entries.items())
+        if entry.certificate.key_hash in key_hashes and entry.holder.role is MEMBER
+    ]
     if not members:
         return None
     return (
