@@ -207,6 +207,12 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
         case State.SKEWED:
             way = "ahead of" if status["skew"] > 0 else "behind"
             return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Synchronize its clock."
+        case State.TLS_FAILED:
+            how = "Until you repair the files, it may accept revoked keys, and would fail to restart."
+            return f"Loading failed: {printable(status['tls_failure'])}.\n  {how}"
+        case State.MISSING_REVOCATIONS:
+            others = ", ".join(report.members_with_more_revocations(node_id))
+            return f"It accepts keys that are revoked on {others}. Copy the latest CA file to every member."
         case State.EXPIRING:
             return (
                 f"It {status['expiring']}. Replace the files; no restart is needed: casty certificates --help"

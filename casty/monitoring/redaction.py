@@ -30,10 +30,12 @@ PUBLIC_FIELDS: Final = frozenset(
         "outlook",
         "paused",
         "refusing",
+        "revoked",
         "role",
         "servers",
         "stale",
         "state",
+        "tls_failure",
         "twins",
         "version",
     }

@@ -9,6 +9,7 @@ import pytest
 from casty.cli.admin.status import format_report
 from casty.monitoring.alerts import Severity
 from casty.monitoring.diagnosis import alerts, conclusions
+from casty.monitoring.redaction import redact_report
 from casty.monitoring.report import Report, State
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
@@ -207,6 +208,7 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
             State.APPLY_BLOCKED,
             "It needs a type. It stores the log",
         ),
+        ({"tls_failure": "ca.pem is empty"}, State.TLS_FAILED, "Loading failed: ca.pem is empty."),
         ({"skew": -2.5}, State.SKEWED, "It is 2.5 s behind the other voters."),
         ({"stuck": 7.0, "applied": 2}, State.STUCK, "It has applied nothing for 7 s."),
         ({"damage": "/data/1.log: corrupt"}, State.DAMAGED, "/data/1.log: corrupt. It cannot restart"),
@@ -223,6 +225,21 @@ def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], st
     spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # Only n1 can apply commands.
     assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
     assert f"\n  n2, n3: {words}" in text(report)
+
+
+@pytest.mark.parametrize(
+    ("revoked", "lacking"), [(["a"], []), ([], ["n2"]), (["a", "b"], ["n1"]), (["b"], ["n1", "n2"])]
+)
+def test_members_that_lack_a_revocation_are_reported(revoked: list[str], lacking: list[str]) -> None:
+    """n3 runs 0.6, which does not report its revocations."""
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n1"]["revoked"] = ["a"]
+    nodes["n2"]["revoked"] = revoked
+    report = Report(nodes)
+    assert report.problems == dict.fromkeys(lacking, State.MISSING_REVOCATIONS)
+    assert report.exit_status == (1 if lacking else 0)
+    assert ("revoked on n1." in text(report)) == ("n2" in lacking)
+    assert redact_report(report).members_with_more_revocations("n2") == (["n1"] if "n2" in lacking else [])
 
 
 def test_a_voter_without_the_committed_entries_does_not_count() -> None:
