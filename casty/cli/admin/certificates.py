@@ -209,7 +209,10 @@ def _keep_replaced(
         return
     copy = inventory.folder / f"{previous.replaced_name(name)}.pem"
     write_pem(copy, previous.pem)
-    yield f"{copy}: the previous key stays valid. Once the new one is installed, run --revoke {copy.stem}"
+    yield (
+        f"{copy}: the previous key stays valid. Install the new one, restart its holders one at a time, and "
+        f"then run --revoke {copy.stem}"
+    )
 
 
 def _hash_of(key: Key) -> str:

@@ -77,7 +77,8 @@ def member_warning(inventory: Inventory, key_hashes: Collection[str]) -> str | N
     return (
         f"This revokes the key of a member: {', '.join(members)}.\n"
         "Several members may share that key. All of them will be disconnected, and the cluster stops if they "
-        "are half of its voters or more. Install a replacement with a new key on each of them first."
+        "are half of its voters or more. Install a replacement with a new key on each of them first. Then "
+        "restart the members and hosts one at a time, because their open connections still use this key."
     )
 
 
