@@ -179,3 +179,13 @@ async def test_a_backup_waits_for_a_member_only_while_it_applies_entries(
         _, state = states_in(answer["data"])
         assert state == json.dumps(["a", "b", "c"]).encode()
     restart.cancel()
+
+
+async def test_a_backup_without_a_quorum_points_to_the_recovery_runbook(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    system = await cluster.start(3)
+    await cluster.kill("n2")
+    await cluster.kill("n3")
+    assert await back_up(system, Namespace(file=str(tmp_path / "backup"))) == 1
+    assert "operations/recover.md" in capsys.readouterr().err
