@@ -80,6 +80,14 @@ async def timers(cluster: Cluster) -> None:
 
 
 @of_block
+async def repeating(cluster: Cluster) -> None:
+    meter = (await start(cluster, code("timers", "repeating"), "Meter")).ref("meter")
+    for hours in range(3):
+        assert await meter.ask("start") == hours
+        await cluster.advance(minutes=61)
+
+
+@of_block
 async def cron(cluster: Cluster) -> None:
     """[ACTOR-84] Check that the guide's cron example fires once a day across daylight saving changes.
 
