@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import threading
 import time
 from collections.abc import AsyncGenerator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -84,15 +86,38 @@ def threaded_worker(client: casty.Client) -> None:
     client.worker(Export, export)
 
 
+def blocked_worker(client: casty.Client | casty.DistributedActorSystem) -> None:
+    def export(job: Export, ctx: casty.JobContext) -> str:
+        ctx.report_progress("page 7")
+        if ctx.attempt == 1:
+            with ThreadPoolExecutor() as pool:  # Python would wait for its thread at exit
+                pool.submit(threading.Event().wait)
+        return f"attempt {ctx.attempt}"
+
+    client.worker(Export, export, stop_timeout=0)
+
+
+def single_attempt(system: casty.DistributedActorSystem) -> None:
+    Export.max_attempts = 1
+    setup(system)
+
+
+def blocked_node(system: casty.DistributedActorSystem) -> None:
+    single_attempt(system)
+    blocked_worker(system)
+
+
 def start_worker(folder: Path, name: str, function: str, seed: str) -> AbstractAsyncContextManager[NodeProcess]:
     arguments = ("worker", f"{__name__}:{function}", "--seeds", seed)
     return node(folder, *arguments, node_id=name, module="casty.__main__")
 
 
 @asynccontextmanager
-async def pending_export(folder: Path) -> AsyncGenerator[tuple[str, casty.ReplicatedRef[Message]]]:
+async def pending_export(
+    folder: Path, function: str = "setup"
+) -> AsyncGenerator[tuple[str, casty.ReplicatedRef[Message]]]:
     """Start a node and enqueue an export. Yield the node's address and the export's actor."""
-    async with node(folder, f"{__name__}:setup", *ALONE) as member:
+    async with node(folder, f"{__name__}:{function}", *ALONE) as member:
         await member.ready()
         async with casty.connect([member.listen]) as client:
             report = client.ref("report/1", Report)
@@ -139,3 +164,30 @@ async def test_an_interrupt_stops_a_running_handler(tmp_path: Path, function: st
         worker.signal(signal.SIGTERM)
         assert await worker.wait() == 0
         assert "Traceback" not in worker.log
+
+
+async def test_a_stopped_worker_requeues_a_blocked_job(tmp_path: Path) -> None:
+    """[ACTOR-80] The job's only attempt is not used up, and its threads do not keep the process alive."""
+    async with (
+        pending_export(tmp_path, "single_attempt") as (seed, report),
+        start_worker(tmp_path, "first", "blocked_worker", seed) as first,
+    ):
+        assert await status_after(report, None) == "page 7"
+        first.signal(signal.SIGTERM)
+        assert await first.wait() == 0
+        async with start_worker(tmp_path, "second", "blocked_worker", seed):
+            assert await status_after(report, "page 7") == "done: attempt 2"
+
+
+async def test_a_stopped_node_requeues_a_blocked_job(tmp_path: Path) -> None:
+    """[ACTOR-80] The job's only attempt is not used up, so the restarted node runs it again."""
+    arguments = (f"{__name__}:blocked_node", *ALONE, "--persistence-dir", str(tmp_path / "data"))
+    for previous, expected in ((None, "page 7"), ("page 7", "done: attempt 2")):
+        async with node(tmp_path, *arguments) as member:
+            await member.ready()
+            async with casty.connect([member.listen]) as client:
+                report = client.ref("report/1", Report)
+                await report.ask("start", timeout=BOUND)
+                assert await status_after(report, previous) == expected
+            member.signal(signal.SIGTERM)
+            assert await member.wait() == 0

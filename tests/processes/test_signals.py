@@ -56,6 +56,7 @@ import asyncio, signal
 from casty.cli.arguments import parse
 from casty.cli.node import process
 from casty.cli.node.settings import settings_from
+from casty.client.client import Client, parts_of
 
 async def main():
     try:
@@ -67,7 +68,8 @@ async def main():
         await asyncio.sleep(0)
         print("cleaned up")
 
-process.run(main(), settings_from(parse(["node"]), {}), lambda: print("stopped"))
+workers = parts_of(Client(["127.0.0.1:1"])).workers
+process.run(main(), settings_from(parse(["node"]), {}), workers, lambda: print("stopped"))
 """
 
 

@@ -10,6 +10,7 @@ import itertools
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -21,11 +22,15 @@ from casty.cli.node import event_loop, signals
 from casty.cli.node.application import is_inside_setup
 from casty.cli.node.settings import Settings, Sources
 from casty.cluster.loop_watchdog import end_process
+from casty.replicated.jobs.worker import Workers
 
 logger = logger_of(__name__)
 
 SIGNAL_GRACE_SECONDS = 3.0
 """How long a blocked event loop has to react to a signal before the process is forced to exit."""
+
+EXIT_GRACE_SECONDS = 3.0
+"""How long a process may outlive its shutdown if it has requeued jobs whose handlers are still running."""
 
 
 def configure(arguments: argparse.Namespace) -> Settings:
@@ -47,15 +52,20 @@ def start_logging(settings: Settings) -> None:
         logging.getLogger("casty").setLevel(settings.log_level.upper())
 
 
-def run(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callable[[], object]) -> None:
+def run(
+    main: Coroutine[Any, Any, None], settings: Settings, workers: Workers, on_stopped: Callable[[], object]
+) -> None:
     """Run the coroutine `main`, canceling it when shutdown is requested, even during startup.
 
+    Such a request tells `workers` that the process is exiting, so that they requeue their unfinished jobs.
     `on_stopped` is called afterward, while further signals are still harmless.
     """
-    event_loop.run(_serve(main, settings, on_stopped), settings.event_loop)
+    event_loop.run(_serve(main, settings, workers, on_stopped), settings.event_loop)
 
 
-async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callable[[], object]) -> None:
+async def _serve(
+    main: Coroutine[Any, Any, None], settings: Settings, workers: Workers, on_stopped: Callable[[], object]
+) -> None:
     is_stopping = False
     signal_numbers = itertools.count(1)
     loop = asyncio.get_running_loop()
@@ -68,6 +78,7 @@ async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped
         nonlocal is_stopping
         if not is_stopping:  # a second cancellation would interrupt the graceful shutdown
             is_stopping = True
+            workers.is_process_exiting = True
             main_task.cancel()
 
     def on_signal() -> None:
@@ -90,6 +101,20 @@ async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped
         with contextlib.suppress(asyncio.CancelledError):
             await main_task
         on_stopped()
+        if workers.has_requeued:
+            _set_exit_deadline()
+
+
+def _set_exit_deadline() -> None:
+    """Force the process to exit if it is still alive after `EXIT_GRACE_SECONDS`.
+
+    Python waits for non-daemon threads, such as those of a handler's `ThreadPoolExecutor`. A requeued job would
+    run on beside its retry for that long.
+    """
+    reason = f"requeued jobs may still be running {EXIT_GRACE_SECONDS:g} s after the shutdown"
+    timer = threading.Timer(EXIT_GRACE_SECONDS, end_process, (reason, 0))
+    timer.daemon = True
+    timer.start()
 
 
 def _watch_standard_input(loop: asyncio.AbstractEventLoop, request_stop: Callable[[], None]) -> None:

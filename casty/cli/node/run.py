@@ -75,9 +75,8 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         warn(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        process.run(
-            serve(system, settings, app, prepare, _print_ready), settings, partial(_log_shutdown, system)
-        )
+        serving = serve(system, settings, app, prepare, _print_ready)
+        process.run(serving, settings, parts_of(system).workers, partial(_log_shutdown, system))
     except SetupError as error:
         return error.report("node")
     except UnusableStorageError as error:

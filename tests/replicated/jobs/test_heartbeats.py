@@ -126,6 +126,19 @@ async def test_a_shutdown_uses_up_no_attempt(
     assert await board.ask(Outcomes()) == {"a": 2}
 
 
+async def test_closing_a_client_does_not_requeue_a_job_whose_thread_runs_on(cluster: Cluster) -> None:
+    """[ACTOR-80] The process lives on, so the retry waits until the attempt is lost."""
+    system, board = await start(cluster, "a")
+    async with cluster.connect() as client:
+        client.worker(Task, lambda job, ctx: platform.current().event().wait(10), stop_timeout=0)
+        await asyncio.sleep(1)
+    system.worker(Task, lambda job, ctx: ctx.attempt)
+    await asyncio.sleep(1)
+    assert await board.ask(Outcomes()) == {}
+    await asyncio.sleep(15)
+    assert await board.ask(Outcomes()) == {"a": 2}
+
+
 async def test_successful_retry_cancels_the_attempt_on_a_disconnected_worker(cluster: Cluster) -> None:
     """[ACTOR-102]."""
     contexts: list[JobContext] = []
