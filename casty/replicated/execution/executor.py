@@ -46,6 +46,7 @@ from casty.replicated.protocol.requests import (
 from casty.replicated.store.keys import Channel
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Writes
+from casty.runtime.forgotten_await import detect_forgotten_awaits
 from casty.runtime.message_types import requires_reply
 from casty.runtime.no_await import run_without_await
 from casty.values.application_errors import text_only
@@ -276,6 +277,8 @@ class Executor:
         context = SystemContext(invocation) if actor_class.is_built_in else ActorContext(invocation)
         state = ActorState(invocation, actor_class)
         actor = state.load(context)
+        if not actor_class.is_built_in:
+            detect_forgotten_awaits()
         if self._tracing is None:
             run_without_await(actor.receive(message, context))
         else:
