@@ -407,6 +407,9 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
     [
         ({"on_start": id}, "defines on_start"),
         ({"items": []}, "It.items is a class attribute"),
+        ({"ITEMS": []}, "It.ITEMS is a class attribute.*__init__$"),
+        ({"LIMITS": [1], "_It__RATES": [1], "sizes": (1,), "votes": {"yes": 0}}, "It.votes .* in capitals"),
+        ({"_rows": ([0], [0])}, "It._rows is a class attribute"),
         ({"__init__": lambda self: setattr(self, "context", 1)}, "sets `context`"),
         ({"__init__": version(a=[[0]] * 2).__init__}, r"self.a\[0\] and self.a\[1\] are the same list"),
         ({"migrate": rename}, "must be a static method"),
