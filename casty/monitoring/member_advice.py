@@ -251,6 +251,8 @@ def _unreadable(check: Mapping[str, Any]) -> str:
         lines.append(_UNCHECKED)
     elif check.get("awaits_peer"):  # sent only by Casty 0.5
         lines.append("It is not ready yet: another member is still checking whether it can read them.")
+    elif not check["is_ready"] and check.get("has_stale_index"):
+        lines.append("It is not ready, so stop the deploy, and rename the edited index method.")
     elif not check["is_ready"]:
         lines.append(
             "It is not ready, so stop the deploy. For an urgent rollback, give it --accept-unreadable."

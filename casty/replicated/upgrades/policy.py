@@ -6,6 +6,7 @@ passed, and when to retry after a failure. It does no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from casty.replicated.leader.write_hold import WriteHold
@@ -73,6 +74,28 @@ def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
     return _nonempty(
         Selection(ours.changes_since(theirs), EDIT_SAMPLE_RECORDS),
         Selection(ours.without_files().changes_since(theirs.without_files())),
+    )
+
+
+def plan_for_indexes(ours: Fingerprints, others: Iterable[Fingerprints | None]) -> Plan:
+    """Choose the actors whose index entries a member compares even with `accept_unreadable`.
+
+    An index is compared in full unless all other versions are known to have the same method. The remaining
+    indexes are sampled if anything has changed.
+
+    Args:
+        ours: The fingerprints (hashes) of this version's classes.
+        others: The fingerprints of each version that may have written entries, or None where they are unknown.
+    """
+    in_full: set[str] = set()
+    sampled: set[str] = set()
+    for theirs in others:
+        in_full |= ours.types_with_other_indexes(theirs)
+        if theirs is not None and ours.changes_since(theirs):
+            sampled = ours.types_with_other_indexes(None)
+    return _nonempty(
+        Selection(ChangedClasses(actors=sampled - in_full, receivers=(), types=()), SAMPLE_RECORDS),
+        Selection(ChangedClasses(actors=in_full, receivers=(), types=())),
     )
 
 

@@ -22,7 +22,7 @@ from casty.replicated.store.keys import ACTORS, DEAD, IDEMPOTENCY, OUTBOX, ROWS,
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.fingerprints import ChangedClasses
 from casty.replicated.upgrades.policy import Plan
-from casty.replicated.upgrades.scanner import KINDS, StoreScanner
+from casty.replicated.upgrades.scanner import KINDS, StaleIndexError, StoreScanner
 
 SEARCH_BYTES: Final = 64 << 10
 """How many bytes a scan for changed classes searches before letting other work run."""
@@ -55,9 +55,14 @@ class Scan:
     Args:
         scanner: Decodes each record.
         ignored: The CRCs of the keys of records to skip.
+        only_indexes: Count a record as failed only if its stored index entries differ from the computed ones.
     """
 
-    def __init__(self, scanner: StoreScanner, ignored: Iterable[int] = ()) -> None:
+    def __init__(
+        self, scanner: StoreScanner, ignored: Iterable[int] = (), *, only_indexes: bool = False
+    ) -> None:
+        self.only_indexes = only_indexes
+        self.has_stale_index = False
         self.read = Counter[tuple[str, str]]()
         self.failed = Counter[tuple[str, str]]()
         self.examples: dict[tuple[str, str], list[str]] = {}
@@ -199,6 +204,10 @@ class Scan:
                 if scanner.subject(view.data, subject.key) is None:
                     break  # deleted in the meantime
         except UnreadableError as error:
+            if isinstance(error, StaleIndexError):
+                self.has_stale_index = True
+            elif self.only_indexes:
+                return None
             self._add_failure(group, subject.key, position, str(error))
         return None
 
