@@ -290,6 +290,35 @@ async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(c
 
 
 @pytest.mark.extended
+async def test_a_migration_of_indexed_values_needs_a_renamed_index(cluster: Cluster) -> None:
+    """[ACTOR-118] Even `accept_unreadable` refuses the version until its index has a new name."""
+
+    class WithRenamedIndex(Person):
+        def __init__(self) -> None:
+            super().__init__()
+            self.is_upper = True
+
+        @staticmethod
+        def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+            return ShoutingPerson.migrate(stored)
+
+        @casty.unique_index
+        def by_upper_email(self) -> list[tuple[str]]:
+            return [(self.email,)]
+
+    version: type[Person] = UniquePerson
+    system = await cluster.start(1, lambda node: node.replicate("person", version), accept_unreadable=True)
+    await update(system, 1, "a")
+    for deployed, error in ((ShoutingPerson, casty.CastyError), (WithRenamedIndex, casty.DuplicateError)):
+        version = deployed
+        await cluster.restart("n1")
+        await asyncio.sleep(5)
+        assert cluster.systems["n1"].health().is_ready == (version is WithRenamedIndex)
+        with pytest.raises(error):
+            await update(system, 2, "A")
+
+
+@pytest.mark.extended
 async def test_a_migration_updates_the_entries(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-118] After `casty actors migrate` changes an indexed attribute, the index has the new value."""
     # The check would refuse this version. It misses the same change if another module causes it.
