@@ -38,6 +38,7 @@ from casty.monitoring.tables import archive_rows, host_rows, index_rows, job_row
 from casty.monitoring.traffic import cluster_traffic
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
+from casty.node.options import is_loopback
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition
@@ -151,6 +152,12 @@ class HttpPort:
             self._server = await asyncio.start_server(self._serve, *address, limit=HEAD_BYTES_MAX)
         except OSError as error:
             raise OSError(error.errno, f"cannot serve HTTP on {address}: {error.strerror}") from error
+        if self._browser is not None and not is_loopback(address.host):
+            logger.warning(
+                "browsing is enabled on %s: anyone who can reach the HTTP port can read all data, because TLS "
+                "does not cover it; use a loopback address",
+                address.host,
+            )
         measure(self._parts.node.registry, self._parts)
         if self._browser is not None and self._parts.node.options.member:
             self._parts.node.failure_log.is_enabled = True
