@@ -12,6 +12,7 @@ from itertools import batched, chain, islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from casty.base.gc_tracking import untrack
 from casty.base.sorted_map import KEY_BYTES, Part
 from casty.replicated.store.state_machine import StateParser
 from casty.values.packing import pack, pack_values, read_values, unpack_values
@@ -53,7 +54,11 @@ class Block(NamedTuple):
 
     def decode(self) -> Part:
         items = unpack_values(self.data, 2 * self.key_count)
-        return items[::2], items[1::2]
+        keys = items[::2]
+        values = items[1::2]
+        untrack(keys)
+        untrack(values)
+        return keys, values
 
     def followed_by(self, other: Block) -> Block:
         checksum = checksum_of(other.data, self.checksum)
@@ -101,6 +106,7 @@ class BlockIndex:
         self.checksum = checksum_of(head)
         """The CRC-32 of the whole state."""
         self.first_keys: list[bytes] = []
+        untrack(self.first_keys)
         self.checksums = array("L")
         self.offsets = array("Q", [len(head)])
         self.ranks = array("Q", [0])
