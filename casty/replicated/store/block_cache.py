@@ -28,7 +28,7 @@ class BlockCache:
         self._protected = OrderedDict[int, Part]()
         self._evicted = OrderedDict[int, None]()
         """The numbers of the blocks that most recently left probation."""
-        self._bytes = 0
+        self.used_bytes = 0
         self._protected_bytes = 0
 
     def get(self, number: int) -> Part | None:
@@ -42,9 +42,9 @@ class BlockCache:
     def add(self, number: int, part: Part) -> None:
         """Insert a block that is not in the cache."""
         size = self._size_of(number)
-        while self._bytes and self._bytes + size > self.bytes_max:
+        while self.used_bytes and self.used_bytes + size > self.bytes_max:
             self._evict()
-        self._bytes += size
+        self.used_bytes += size
         if number in self._evicted:
             del self._evicted[number]
             self._protected[number] = part
@@ -54,6 +54,12 @@ class BlockCache:
         while len(self._evicted) > len(self._probation) + len(self._protected):
             self._evicted.popitem(last=False)
 
+    def resize(self, bytes_max: int) -> None:
+        """Change the capacity, and evict the blocks that no longer fit."""
+        self.bytes_max = bytes_max
+        while self.used_bytes > bytes_max:
+            self._evict()
+
     def _evict(self) -> None:
         if self._probation and self._protected_bytes <= PROTECTED_SHARE * self.bytes_max:
             number, _ = self._probation.popitem(last=False)
@@ -61,11 +67,11 @@ class BlockCache:
         else:
             number, _ = self._protected.popitem(last=False)
             self._protected_bytes -= self._size_of(number)
-        self._bytes -= self._size_of(number)
+        self.used_bytes -= self._size_of(number)
 
     def clear(self) -> None:
         self._probation.clear()
         self._protected.clear()
         self._evicted.clear()
-        self._bytes = 0
+        self.used_bytes = 0
         self._protected_bytes = 0

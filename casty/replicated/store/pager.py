@@ -30,7 +30,7 @@ from casty.raft.types import Snapshot
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.memory import changes_limit
 from casty.replicated.store.paged_map import PagedMap, blocks_of
-from casty.replicated.store.sorted_file import SortedFile, Source
+from casty.replicated.store.sorted_file import SortedFile, Source, cache_bytes_for
 from casty.replicated.store.state_machine import Store, StoreTooLargeError, Writes, head_of
 from casty.storage.files import FileStorage
 from casty.storage.open_snapshot import IndexFile, OpenSnapshot
@@ -187,6 +187,9 @@ class Pager:
                 return  # a snapshot from the leader has replaced this one
             raise
         with target:
+            # Two full caches might not fit in memory, and freeing one at once would stall the event loop.
+            while isinstance(flush.source, PagedMap) and flush.source.file.shrink_cache():
+                await asyncio.sleep(0)
             await self._catch_up(flush, target)
             if self._store.data is flush.source:
                 self._store.move(target.copy())
@@ -272,7 +275,8 @@ class Pager:
             fail=partial(self._fail, self._storage, file),
             close=partial(self._storage.close_later, file),
         )
-        return PagedMap.of(SortedFile(index, source))
+        cache_bytes = cache_bytes_for(self._node.options.max_store_size)
+        return PagedMap.of(SortedFile(index, source, cache_bytes))
 
     def _fail(self, storage: FileStorage, file: OpenSnapshot, what: str) -> NoReturn:
         """Fail the node and only then raise, because user code may catch the error (ACTOR-105)."""

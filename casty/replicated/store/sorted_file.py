@@ -17,10 +17,21 @@ from casty.replicated.store.block_cache import BlockCache
 from casty.replicated.store.blocks import Block, BlockIndex, checksum_of
 
 CACHE_BYTES = 32 << 20
-"""The memory for decoded blocks."""
+"""The minimum memory for decoded blocks."""
+
+CACHE_SHARE = 0.25
+"""A member's block cache may grow to this fraction of `max_store_size`, in addition to that limit."""
+
+SHRINK_BYTES: Final = 4 << 20
+"""How much of the cache one call of `shrink_cache` frees."""
 
 SCAN_CACHE_DIVISOR: Final = 32
-"""The private cache of a scan is this many times smaller than the main cache."""
+"""The private cache of a scan is this many times smaller than `CACHE_BYTES`."""
+
+
+def cache_bytes_for(max_store_size: int) -> int:
+    """Return the capacity of the block cache of a member with the given memory limit, in bytes."""
+    return max(CACHE_BYTES, int(CACHE_SHARE * max_store_size))
 
 
 @dataclass(slots=True)
@@ -52,6 +63,14 @@ class SortedFile:
     def for_scan(self) -> SortedFile:
         """Return a reader of the same file with a small cache of its own, so that it evicts no hot blocks."""
         return SortedFile(self.index, self._source, CACHE_BYTES // SCAN_CACHE_DIVISOR)
+
+    def shrink_cache(self) -> bool:
+        """Shrink the block cache by one step toward `CACHE_BYTES`. Return whether it needs further steps."""
+        cache = self._cache
+        # A single block may exceed the capacity, which must fall all the same.
+        size = min(cache.used_bytes, cache.bytes_max)
+        cache.resize(max(CACHE_BYTES, size - SHRINK_BYTES))
+        return cache.bytes_max > CACHE_BYTES
 
     def retain(self) -> None:
         """Keep the file open until a matching call of `release`."""

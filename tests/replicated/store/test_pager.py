@@ -7,12 +7,14 @@ import errno
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from casty import DistributedActorSystem, StoreFullError
 from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.replicated.store import blocks, pager, sorted_file
+from casty.replicated.store.sorted_file import CACHE_SHARE
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
 from casty.testing.sim.files import File
@@ -31,6 +33,7 @@ GET = read(lambda self, ctx: self.rows["data"])
 def tiny_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "BLOCK_BYTES", 200)
     monkeypatch.setattr(sorted_file, "CACHE_BYTES", 0)
+    monkeypatch.setattr(sorted_file, "CACHE_SHARE", 0)
     monkeypatch.setattr(pager, "STEP_KEYS", 1)
 
 
@@ -222,3 +225,19 @@ async def test_metrics_outlive_the_file(cluster: Cluster) -> None:
     damage_value(cluster, leader, 3)
     await system.ref("it/3", Scripted).ask(put(b""), timeout=30)
     assert not collect_node_metrics(parts)["node_ready"]
+
+
+async def test_block_cache_grows_with_the_memory_limit(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two actors fit in a quarter of the limit, so queries soon stop reading their blocks."""
+    monkeypatch.setattr(sorted_file, "CACHE_SHARE", CACHE_SHARE)
+    monkeypatch.setattr(sorted_file, "SHRINK_BYTES", 1000)
+    system = await cluster.start(1, setup, max_store_size=LIMIT)
+    await fill(system)
+    await check_paged_and_equal(cluster)
+    for _ in range(4):
+        with patch.object(blocks.Block, "decode", autospec=True, side_effect=blocks.Block.decode) as decode:
+            for key in (0, 1):
+                assert await system.ref(f"it/{key}", Scripted).ask(GET) == value_of(key)
+    assert decode.call_count == 0
