@@ -86,7 +86,7 @@ class ClientWrites:
         if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.acknowledge(session, requests.first_open)
             if session.identity != frame.caller.quota.identity:
-                session.count_for(frame.caller.quota.identity)
+                self._pipeline.sessions.set_identity(session, frame.caller.quota.identity)
 
     def run(self, frame: QueuedFrame, request: MessageRequest | SessionRequest) -> bool:
         """Run a message, or open or close a session. Return False if the request needs another step."""

@@ -25,8 +25,11 @@ from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.replicated.store.pending import PendingState
 from casty.values.packing import pack, unpack
 
-SESSIONS_MAX = 1024
-"""The maximum number of sessions. A new leader loads all of them, which takes about 2 ms."""
+SESSIONS_MAX = 8192
+"""The maximum number of sessions, which is twice the client connections that a member accepts.
+
+The rest is for members, and for clients that exited without closing theirs. A new leader loads all sessions.
+"""
 
 IDLE_MILLIS: Final = 3_600_000
 """A session expires after being idle for this long, which is far longer than a typical call's timeout."""
@@ -84,9 +87,6 @@ class Session:
         self.new_replies: list[Reply] = []
         """The replies to store with the next batch."""
 
-    def count_for(self, identity: str) -> None:
-        self.identity = identity
-
     def replies_key(self, sequence: int) -> bytes:
         return REPLIES + self.id + sequence.to_bytes(8)
 
@@ -100,6 +100,8 @@ class Sessions:
         found = (_decode(key, value) for key, value in pending.data.with_prefix(SESSIONS))
         self._open = OrderedDict((each.id, each) for each in sorted(found, key=lambda each: each.used))
         """The open sessions by id, least recently used first."""
+        self._counts = Counter(each.identity for each in self._open.values())
+        """The number of open sessions of each client identity that has any."""
         self._changed: OrderedSet[Session] = OrderedSet()
         self._last_read: tuple[bytes, dict[int, Response]] = (b"", {})
         """The most recently decoded group of replies, cached because duplicates arrive in runs."""
@@ -114,11 +116,12 @@ class Sessions:
         If the table is full, the client with the most sessions loses its least recently used session.
         """
         if self.is_full:
-            [(largest, _)] = Counter([each.identity for each in self._open.values()]).most_common(1)
-            self.close(next(each for each in self._open.values() if each.identity == largest))
+            most = max(self._counts.values())
+            self.close(next(each for each in self._open.values() if self._counts[each.identity] == most))
         session = Session(self._random_bytes(SESSION_BYTES), owner, 0, self._pending.now)
         session.identity = identity or owner
         self._open[session.id] = session
+        self._counts[session.identity] += 1
         self._use(session)
         return session
 
@@ -132,9 +135,21 @@ class Sessions:
     def close(self, session: Session) -> None:
         session.is_open = False
         del self._open[session.id]
+        self._decrement_count(session.identity)
         self._changed.discard(session)
         self._pending.set(SESSIONS + session.id, None)
         self._pending.delete_range(REPLIES + session.id, end_of(REPLIES + session.id))
+
+    def set_identity(self, session: Session, identity: str) -> None:
+        """Count an open session against the quota of another client identity."""
+        self._decrement_count(session.identity)
+        session.identity = identity
+        self._counts[identity] += 1
+
+    def _decrement_count(self, identity: str) -> None:
+        self._counts[identity] -= 1
+        if not self._counts[identity]:
+            del self._counts[identity]
 
     def discard(self) -> None:
         """Invalidate this table's `Session` objects, which may reflect writes that will never be committed.

@@ -12,7 +12,9 @@ from conformance.wire.value import pack
 
 CAPS: Final = ("replicas",)
 COUNTER: Final = "$counter/a"
-SESSIONS_MAX: Final = 1024
+SESSIONS_MIN: Final = 1024
+SESSIONS_MAX: Final = 8192
+"""The bounds of the limit that a leader may set on the number of sessions (SESSION-4)."""
 NO_SESSION: Final = bytes(16)
 
 EXPIRED: Final = Response("expired")

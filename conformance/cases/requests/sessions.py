@@ -11,6 +11,7 @@ from conformance.cases.common.sessions import (
     EXPIRED,
     NO_SESSION,
     SESSIONS_MAX,
+    SESSIONS_MIN,
     expect_response,
     failed,
     ok,
@@ -135,10 +136,10 @@ async def sessions_are_closed_and_evicted(env: CaseEnv) -> None:
     """A client can close its session, and the least recently used session is evicted at the limit.
 
     given: n1 leads a single-node cluster
-    when: a client closes a session twice, and uses it. It opens two sessions and then 1,022 others, uses the
-        first, and opens one more
-    expect: both closes succeed, and the closed session answers `expired`. At the limit, the second session is
-        evicted, and the first, which was used more recently, survives
+    when: a client closes a session twice, and uses it. It opens two sessions and then 1,022 others. It keeps
+        using the first while it opens more, up to 8,193
+    expect: both closes succeed, and the closed session answers `expired`. The second session survives among
+        1,024, but is evicted in the end. The first, which was used more recently, survives
     why: a client must learn that the leader no longer recognizes its duplicates
     """
     _, client = await start_single_node(env)
@@ -147,12 +148,20 @@ async def sessions_are_closed_and_evicted(env: CaseEnv) -> None:
         await closed.close()
     await closed.expect(EXPIRED, session_message(1, ["add", 1]))
     first, second = [await open_session(client) for _ in range(2)]
+    duplicate = session_message(1, ["add", 1])
+    await second.expect(ok(1), duplicate)
     await client.sleep(0.01)  # the store's clock has a resolution of 1 ms
-    await open_sessions(client, SESSIONS_MAX - 2)
-    await first.expect(ok(1), session_message(1, ["add", 1]))
-    await open_session(client)
-    await second.expect(EXPIRED, session_message(1, ["add", 1]))
-    await first.expect(ok(2), session_message(2, ["add", 1]))
+    await open_sessions(client, SESSIONS_MIN - 2)
+    await second.expect(ok(1), duplicate)  # a duplicate does not count as a use
+
+    batch_size = SESSIONS_MIN // 2
+    batches = [1] + [batch_size] * ((SESSIONS_MAX - SESSIONS_MIN) // batch_size)
+    for number, count in enumerate(batches, 1):
+        await client.sleep(0.01)
+        await first.expect("ok", session_message(number, ["add", 1]))
+        await open_sessions(client, count)
+    await second.expect(EXPIRED, duplicate)
+    await first.expect("ok", session_message(len(batches) + 1, ["add", 1]))
 
 
 @case("Q-04", "SESSION-8", "SESSION-3", harm=Harm.PROTOCOL, capabilities=CAPS)

@@ -13,6 +13,7 @@ from conformance.cases.common.leases import LEASE, NEXT_BOOT_ID, acquire_message
 from conformance.cases.common.sessions import (
     EXPIRED,
     SESSIONS_MAX,
+    SESSIONS_MIN,
     Session,
     expect_response,
     failed,
@@ -238,7 +239,7 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
 
     given: n1 leads a single-node cluster. The member n3 has a session, and has added 5
     when: the client n3 and the member n2 send a duplicate in that session, and close it. The client opens
-        1,024 sessions. Then the member n3 sends the duplicate on another connection
+        8,193 sessions. Then the member n3 sends the duplicate on another connection
     expect: both get `expired`, and the client's own first session is evicted. The member n3 gets its stored
         reply, 5
     why: a client could read another client's replies, or make the outcome of its requests unknown
@@ -252,7 +253,8 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
         await Session(other, session.id).close()
     first = await open_session(client)
     await client.sleep(0.01)  # the store's clock has a resolution of 1 ms
-    await open_sessions(client, SESSIONS_MAX - 1)
+    for _ in range(SESSIONS_MAX // SESSIONS_MIN):
+        await open_sessions(client, SESSIONS_MIN)
     await first.expect(EXPIRED, add)
     await Session(again, session.id).expect(ok(5), add)
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from casty import Client, DistributedActorSystem, NotExecutedError
+from casty.network.admission import CONNECTIONS_MAX
 from casty.raft.types import Index, Millis
 from casty.replicated.leader import sessions
 from casty.replicated.leader.client_writes import ClientWrites
@@ -259,3 +260,10 @@ async def test_a_client_sends_no_more_than_its_session_can_store(cluster: Cluste
     await asyncio.sleep(1)
     await cluster.kill(leader)
     assert await calls == list(range(2, size + 2))
+
+
+def test_every_client_that_may_connect_keeps_its_session() -> None:
+    """SESSION-4"""
+    table = Table()
+    opened = [table.sessions.open(f"client {number}") for number in range(CONNECTIONS_MAX)]
+    assert all(session.is_open for session in opened)

@@ -15,7 +15,7 @@ from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT, PipelineObserver
-from casty.replicated.leader.sessions import SESSIONS_MAX, Session
+from casty.replicated.leader.sessions import Session
 from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback, Response
 from casty.replicated.store.keys import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
 from casty.replicated.store.pending import PendingState
@@ -23,6 +23,7 @@ from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
 from casty.testing.recorder import wrap
 from casty.values.packing import pack
 from tests.simulation.apps.accounts import Run
+from tests.simulation.apps.plan import SESSIONS_MAX
 from tests.simulation.apps.store_model import StoreModel
 
 if TYPE_CHECKING:

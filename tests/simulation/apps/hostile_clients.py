@@ -15,7 +15,6 @@ from unittest.mock import patch
 from casty import Actor, Client, Context, DistributedActorSystem
 from casty.base import _protocol as p
 from casty.network import admission
-from casty.replicated.leader.sessions import SESSIONS_MAX
 from casty.replicated.protocol.requests import OBSERVE, OPEN, QUERY
 from casty.testing.sim.process import Process
 from casty.values.packing import pack
@@ -26,6 +25,7 @@ from tests.simulation.apps import health, load
 from tests.simulation.apps.crowd import Count, Report
 from tests.simulation.apps.hostile import FORGED, Peek
 from tests.simulation.apps.node import PORT, Node
+from tests.simulation.apps.plan import SESSIONS_MAX
 from tests.simulation.apps.world import World
 from tests.support.peers import Peer, frame
 

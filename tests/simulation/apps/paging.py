@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from casty import Client
+from casty.replicated.leader import sessions
 from casty.replicated.store import blocks, pager, rank_set, sorted_file
 from casty.storage.refusals import REMEDY
 from casty.testing.recorder import wrap
@@ -21,7 +22,7 @@ from tests.replicated.inside import store_of
 from tests.simulation.apps import bank_clients, health, load
 from tests.simulation.apps.crowd import Count
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.plan import Paging
+from tests.simulation.apps.plan import SESSIONS_MAX, Paging
 from tests.simulation.apps.world import SYNC_SECONDS, World
 
 ROW_BYTES = 2000
@@ -37,9 +38,11 @@ SNAPSHOTS = "a member takes a snapshot"
 def tiny_sizes(paging: Paging | None) -> Generator[None]:
     """Shrink the sizes that users cannot set, so that a small store has many blocks and moves in many steps."""
     with contextlib.ExitStack() as patches:
+        patches.enter_context(patch.object(sessions, "SESSIONS_MAX", SESSIONS_MAX))
         if paging is not None:
             patches.enter_context(patch.object(blocks, "BLOCK_BYTES", paging.block_bytes))
             patches.enter_context(patch.object(sorted_file, "CACHE_BYTES", paging.cache_bytes))
+            patches.enter_context(patch.object(sorted_file, "CACHE_SHARE", 0))
             patches.enter_context(patch.object(rank_set, "WORD_BITS", 32))
             patches.enter_context(patch.object(pager, "STEP_KEYS", 2))
             patches.enter_context(patch.object(pager, "FLUSH_SHARE", paging.flush_bytes / paging.memory_bytes))

@@ -10,6 +10,9 @@ from typing import NamedTuple
 from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
+SESSIONS_MAX = 1024
+"""The lowest limit that SESSION-4 allows, which makes filling the table cheaper."""
+
 USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "watches", "echoes", "changes")
 """The names in `workloads.USERS`, except "rooms" and "articles", which have their own seeds."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
