@@ -428,3 +428,28 @@ def test_a_replaced_constructor_gets_the_fields_by_name(monkeypatch: pytest.Monk
     original = Pair.__init__
     monkeypatch.setattr(Pair, "__init__", lambda self, b, a: original(self, a, b))
     assert vars(codec.decode(data)) == {"a": 3, "b": 4}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "options", "is_simple"),
+    [
+        (str, {"default": "new"}, True),
+        (list[int], {"default_factory": list}, True),
+        (str, {"default": "\ud800"}, False),
+        (int, {"default": "not an int"}, False),
+        (Color, {"default": Color()}, False),
+    ],
+)
+def test_only_a_simple_default_is_added_without_a_conversion(
+    annotation: Any, options: dict[str, Any], is_simple: bool
+) -> None:
+    """[ACTOR-96] After a conversion, the compatibility check also tests that the value can be saved."""
+    data = codec_of(cart=Color).encode(Color("blue"))
+    new = version(("name", str), ("added", annotation, field(**options)))
+    codec = codec_of(cart=new, color=Color)
+    first: Any = codec.decode(data)
+    assert first == new("blue")
+    assert (codec.decoder.conversions == 0) is is_simple
+    if isinstance(first.added, list):
+        first.added.append(1)
+    assert codec.decode(data) == new("blue")

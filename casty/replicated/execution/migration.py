@@ -99,7 +99,7 @@ class Migration:
         if differing := self._class.varying_defaults(new):
             why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
             raise self._error(why)
-        return self._class.initial() | values
+        return self._class.initial(overrides=values)
 
     def _migrated(
         self,

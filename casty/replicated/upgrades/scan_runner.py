@@ -18,14 +18,33 @@ THROTTLE_FACTOR: Final = 12
 Waking up costs time too, so a factor of nine would take more than a tenth of a core.
 """
 
+FOREGROUND_FACTOR: Final = 4
+"""A scan that delays readiness works this many times as long as a background scan before it sleeps."""
+
 QUIET_SECONDS: Final = 1.0
 """A member has no traffic if it has neither served a request nor applied a batch for this long."""
+
+
+class _ScanView(View):
+    """A live view of the store that keeps its small block cache from one turn of a scan to the next."""
+
+    __slots__ = ("_source",)
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store.data.uncached(), store.time)
+        self._source = store.data
+
+    def follow(self, store: Store) -> None:
+        """Catch up with the store's time, and with its map if a snapshot has replaced that."""
+        data = self.data if store.data is self._source else store.data.uncached()
+        self._source = store.data
+        self.refresh(data, store.time)
 
 
 class ScanRunner:
     """Runs scans of the store in short steps, so that the member keeps serving requests.
 
-    A scan gets half of the event loop's time, or less than a tenth if it is a background scan on a busy member.
+    A scan gets most of the event loop's time. A background scan gets half, or under a tenth on a busy member.
     """
 
     def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
@@ -45,15 +64,16 @@ class ScanRunner:
         Raises:
             StorageError: A block of the store is damaged, which has also stopped the node.
         """
-        view = View(self._store.data, self._store.time)
+        view = _ScanView(self._store)
         steps = start(view)
+        factor = 1 if is_background else FOREGROUND_FACTOR
         while self._store.data:
-            seconds = await self._scheduler.run(Kind.CHECK, partial(self._run_turn, view, steps))
+            seconds = await self._scheduler.run(Kind.CHECK, partial(self._run_turn, view, steps, factor))
             if seconds is None:
                 return
             if is_background and self._has_traffic():
                 seconds *= THROTTLE_FACTOR
-            await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
+            await asyncio.sleep(seconds / factor)  # a loop that never sleeps starves the disk thread of the GIL
 
     def _has_traffic(self) -> bool:
         now = self._node.loop.time()
@@ -62,7 +82,7 @@ class ScanRunner:
             self._last_write_time = now
         return now < max(self._last_write_time, self._scheduler.last_traffic_time) + QUIET_SECONDS
 
-    def _run_turn(self, view: View, steps: Iterator[None]) -> float | None:
+    def _run_turn(self, view: _ScanView, steps: Iterator[None], factor: int) -> float | None:
         """Run a scan's next few steps. Return the seconds spent, or None if the scan is complete.
 
         The turn is kept short, because a message needs several passes of the scheduler and could wait for the
@@ -70,8 +90,8 @@ class ScanRunner:
         """
         time = self._node.loop.time
         began = time()
-        view.refresh(self._store.data.uncached(), self._store.time)
+        view.follow(self._store)
         for number, _ in enumerate(steps, 1):
-            if number == TURN_STEPS or time() >= began + TURN_SECONDS:
+            if number == factor * TURN_STEPS or time() >= began + factor * TURN_SECONDS:
                 return time() - began
         return None
