@@ -146,7 +146,7 @@ class Comparison:
                     rounds = min(ROUNDS_PER_START, self._rounds - completed)
                     async with self._start(entrants, setup, options) as workers:
                         for operation, by_system in samples.items():
-                            await self._measure(workers, operation, rounds, by_system)
+                            await self.measure(workers, operation, rounds, by_system)
             finally:
                 for operation, by_system in samples.items():
                     if measured := {name: each for name, each in by_system.items() if each}:
@@ -169,7 +169,7 @@ class Comparison:
                     self._skip(system, error)
             yield workers
 
-    async def _measure(
+    async def measure(
         self, workers: Sequence[Running], operation: Operation, rounds: int, samples: dict[str, list[Sample]]
     ) -> None:
         """Run a round to warm up and then `rounds` more, whose samples are added to `samples`."""

@@ -22,6 +22,7 @@ TITLES: Final = {
     ("local", "spawn"): "spawn, ask, stop",
     ("remote", "ask"): "remote ask",
     ("log", "append"): "append_command",
+    ("tpcc", "mix"): "TPC-C mix",
 }
 
 

@@ -45,6 +45,8 @@ class Options(TypedDict):
     uvloop: bool
     clients: int
     """The number of idle clients to connect."""
+    scale: float
+    """The fraction of a full warehouse that the `tpcc` group loads."""
 
 
 class Request(TypedDict):

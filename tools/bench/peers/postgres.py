@@ -23,6 +23,8 @@ import psutil
 
 from bench.counters import IN_FLIGHT, KEYS, Counters
 from bench.shop import BALANCE, Transfers
+from bench.tpcc.sql import SCHEMA, SqlDatabase
+from bench.tpcc.workload import OrderEntry
 from bench.worker import TIMEOUT_SECONDS, Options, Roles, find_program, free_ports
 
 COUNTERS: Final = f"""
@@ -92,6 +94,14 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
             free.append(connection)
 
         yield Transfers(transfer, partial(fetch, free, AUDIT), servers.roles)
+
+
+@asynccontextmanager
+async def tpcc(options: Options, *, use_functions: bool = False) -> AsyncIterator[OrderEntry]:
+    async with running(SCHEMA, options) as servers, connections(servers) as free:
+        workload = OrderEntry(SqlDatabase(free, use_functions=use_functions), options["scale"], servers.roles)
+        await workload.prepare()
+        yield workload
 
 
 async def fetch(free: list[Any], text: str, *arguments: object) -> Any:
@@ -177,7 +187,7 @@ class Servers:
     async def connect(self) -> Any:
         """Return a new connection to the primary, retrying until it accepts one."""
         while True:
-            with suppress(OSError, asyncpg.CannotConnectNowError):
+            with suppress(OSError, asyncpg.CannotConnectNowError, asyncpg.ConnectionDoesNotExistError):
                 return await asyncpg.connect(self.url)
             await self._pause()
 

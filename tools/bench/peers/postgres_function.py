@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
+from bench.peers import postgres
 from bench.peers.postgres import ACCOUNTS, AUDIT, CREDIT, DEBIT, POST, connections, fetch, running
 from bench.shop import Transfers
+from bench.tpcc.workload import OrderEntry
 from bench.worker import Options
 
 SIDE: Final = "(int, text, int, int, timestamptz) returns void language plpgsql"
@@ -35,3 +37,7 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
             )
 
         yield Transfers(transfer, partial(fetch, free, AUDIT), servers.roles)
+
+
+def tpcc(options: Options) -> AbstractAsyncContextManager[OrderEntry]:
+    return postgres.tpcc(options, use_functions=True)
