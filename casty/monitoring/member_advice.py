@@ -265,7 +265,7 @@ def _memory_advice(memory: dict[str, Any]) -> str:
     usage = f"Its store uses {in_units(memory['size'])} of {in_units(memory['limit'])}"
     remedy = "add memory and raise --max-store-size"
     if memory.get("is_waiting"):
-        return f"{usage}, so writes wait until it is saved. If this happens often, {remedy}."
+        return f"{usage}, so writes wait for its snapshot. If this happens often, {remedy}."
     if memory.get("obstacle"):
         usage += f", and cannot move data to disk, because {memory['obstacle']}"
     elif memory.get("is_paged"):

@@ -135,6 +135,11 @@ class Snapshotter:
         return 0 if self._data is None else self._data.size
 
     @property
+    def last_bytes(self) -> int:
+        """The size of the latest snapshot that was saved or restored, or 0 if there is none."""
+        return self._schedule.last_bytes
+
+    @property
     def is_busy(self) -> bool:
         """Whether a snapshot is requested or being saved."""
         return self._wanted is not None or self.is_saving

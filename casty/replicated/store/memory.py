@@ -35,6 +35,8 @@ class StoreMemory:
 
     def __init__(self, host: RaftHost, store: Store) -> None:
         self.limit = host.node.options.max_store_size
+        self.delays_writes = False
+        """Whether this member leads, and has paused writes until its snapshot advances."""
         self._host = host
         self._store = store
         self._ample_bytes = self.limit - int(INDEX_SHARE_MAX * self.limit)
@@ -63,6 +65,10 @@ class StoreMemory:
         if data.size < fraction * self._ample_bytes:
             return False
         return data.size >= fraction * changes_limit(data, self.limit)
+
+    def used_share(self, data: OrderedMap) -> float:
+        """Return the fraction of their room that the keys and values in memory take."""
+        return data.size / changes_limit(data, self.limit)
 
     def data_limit(self) -> int | None:
         """Return the total size of the store at which this member runs out of memory, or None if it pages.
@@ -96,5 +102,5 @@ class StoreMemory:
             "obstacle": obstacle or "",
             "is_low": pinned >= WARNING_SHARE * self.limit,
             "is_full": obstacle is not None and self.has_reached(data),
-            "is_waiting": self.needs_flush(data),
+            "is_waiting": self.delays_writes or self.needs_flush(data),
         }

@@ -31,7 +31,7 @@ from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.memory import changes_limit
 from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source, cache_bytes_for
-from casty.replicated.store.state_machine import Store, StoreTooLargeError, Writes, head_of
+from casty.replicated.store.state_machine import FlushProgress, Store, StoreTooLargeError, Writes, head_of
 from casty.storage.files import FileStorage
 from casty.storage.open_snapshot import IndexFile, OpenSnapshot
 from casty.storage.refusals import REMEDY
@@ -56,6 +56,9 @@ STEP_KEYS = 1024
 STEP_LEAVES: Final = 64
 """The number of leaves of the old map that are freed at a time after a move."""
 
+MOVE_WEIGHT: Final = 0.2
+"""The part of a snapshot's progress that stands for the move, which takes long if many keys have changed."""
+
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 30.0
 """The bounds of the exponential backoff after a failed snapshot."""
@@ -70,6 +73,8 @@ class _Flush:
         self.frozen = store.data.copy()
         self.ranges: list[tuple[bytes, bytes]] = []
         self.keys: dict[bytes, None] = {}
+        self.moved = 0.0
+        """The fraction of the noted changes that have been copied to the new map."""
 
     @property
     def backlog(self) -> int:
@@ -114,6 +119,7 @@ class Pager:
         """Finish the setup with the host, which needs the pager in order to be created."""
         self._host = host
         host.applier.snapshotter.on_idle(self._on_snapshot_ended)
+        self._store.flush_progress = self._flush_progress
         self._store.subscribe(self._on_writes)
         self._node.on_tick(self._flush_if_needed)
 
@@ -162,6 +168,18 @@ class Pager:
         self._flush = _Flush(self._store)
         return self._flush.chunks()
 
+    def _flush_progress(self) -> FlushProgress | None:
+        flush = self._flush
+        if flush is None:
+            return None
+        snapshotter = self._host.applier.snapshotter
+        # Assume that every change adds data. With too low an estimate, progress would stop before the end.
+        expected_bytes = max(1, snapshotter.last_bytes + flush.frozen.size)
+        written = min(1.0, snapshotter.bytes_written / expected_bytes)
+        before_move = (1 - MOVE_WEIGHT) * written
+        room = changes_limit(flush.frozen, self._node.options.max_store_size)
+        return FlushProgress(flush.frozen.size / room, before_move + (1 - before_move) * flush.moved)
+
     def _on_snapshot_ended(self) -> None:
         self._end_flush()
         if self._host.applier.snapshotter.failure:
@@ -204,7 +222,8 @@ class Pager:
     async def _catch_up(self, flush: _Flush, target: OrderedMap) -> None:
         """Copy changes until `target` equals the store, or a snapshot from the leader replaces the store."""
         time = self._node.loop.time
-        backlog = flush.backlog
+        initial_backlog = flush.backlog
+        backlog = initial_backlog
         while self._store.data is flush.source:
             # New changes do not count toward the slice, so the move ends however fast they arrive.
             while flush.backlog > backlog:
@@ -217,6 +236,7 @@ class Pager:
             backlog = flush.backlog
             if not backlog:
                 return
+            flush.moved = 1 - backlog / initial_backlog
             await asyncio.sleep(0)
 
     # --------------------------------------------------------------------- opening files, in a worker thread

@@ -133,12 +133,23 @@ class StoreTooLargeError(Exception):
     """A snapshot needs more memory than `Store.load` was allowed to use."""
 
 
+class FlushProgress(NamedTuple):
+    """The state of a snapshot that will free a store's memory."""
+
+    freed_share: float
+    """The fraction of the memory for changes that the snapshot will free."""
+    done: float
+    """The estimated fraction of the work that is complete, including the move to the new file."""
+
+
 class Store:
     """The applied state of all replicated actors, sessions and leases."""
 
     def __init__(self) -> None:
         self.data: OrderedMap = SortedMap()
         """The current map. Any snapshot may replace and release it, so only a copy can be kept for later."""
+        self.flush_progress: Callable[[], FlushProgress | None] = lambda: None
+        """Returns the state of the snapshot that the pager is saving, or None if there is none."""
         self.on_move: list[Callable[[], None]] = []
         """Callbacks for when `data` has been replaced by a map with the same contents."""
         self.revision: bytes = b""

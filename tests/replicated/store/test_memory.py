@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
 
 from casty import DistributedActorSystem, StoreFullError
+from casty.base import platform
 from casty.base.sorted_map import KEY_BYTES
 from casty.log.apply import applier
+from casty.log.apply.snapshot_format import SnapshotData
 from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.diagnosis import conclusions
 from casty.monitoring.report import State
 from casty.monitoring.survey import survey
+from casty.raft.types import Index
+from casty.replicated.leader.write_pacer import WritePacer
 from casty.replicated.store import pager
+from casty.replicated.store.state_machine import FlushProgress
 from casty.testing import Cluster
 from tests.cluster.inside import node_parts
 from tests.log.appliers import batch, bench
@@ -32,21 +37,36 @@ async def write(system: DistributedActorSystem, keys: Iterable[int], byte: bytes
 
 
 class Saves:
-    """A patch that makes snapshots hang or fail on chosen members."""
+    """A patch that makes snapshots hang, fail or slow down on chosen members."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.hanging: set[str] = set()
         self.failing: set[str] = set()
+        self.bytes_per_second: dict[str, float] = {}
+        savers: dict[SnapshotData, str] = {}
+        original_chunks = SnapshotData._chunks
         original = SnapshotFiles.save
 
-        async def save(files: SnapshotFiles, *arguments: Any) -> bool:
+        def chunks(data: SnapshotData, *rest: Any) -> Iterator[bytes]:
+            name = savers.pop(data)
+            for chunk in original_chunks(data, *rest):
+                for start in range(0, len(chunk), SIZE):  # scale the chunks down with the store
+                    if name in self.bytes_per_second:
+                        platform.current().event().wait(SIZE / self.bytes_per_second[name])
+                    if name in self.failing:
+                        raise OSError("no space")
+                    yield chunk[start : start + SIZE]
+
+        async def save(files: SnapshotFiles, index: Index, data: SnapshotData, *rest: Any) -> bool:
             name = files._node.identity.node_id
             while name in self.hanging:
                 await asyncio.sleep(0.1)
             if name in self.failing:
                 raise OSError("no space")
-            return await original(files, *arguments)
+            savers[data] = name
+            return await original(files, index, data, *rest)
 
+        monkeypatch.setattr(SnapshotData, "_chunks", chunks)
         monkeypatch.setattr(SnapshotFiles, "save", save)
 
 
@@ -72,12 +92,69 @@ async def test_a_slow_snapshot_delays_writes(
         await asyncio.sleep(6)
         assert writing.done() != leads
         assert LIMIT <= store.data.size < (1.2 if leads else 2.4) * LIMIT  # a batch is applied as a whole
-        assert "writes wait until" in " ".join(conclusions(await survey(node_parts(system)), ""))
+        assert "writes wait for its snapshot" in " ".join(conclusions(await survey(node_parts(system)), ""))
         saves.hanging.clear()
         await writing
     await asyncio.sleep(2)
     assert store.data.size < LIMIT < 100 * SIZE < store.data.total_bytes
     assert not (await survey(node_parts(system))).problems
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["none", "slower followers", "early snapshot", "failed snapshot"])
+async def test_an_import_does_not_stop_other_writes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    """[ACTOR-91] A snapshot takes at least 8 seconds, but no small write waits for 2."""
+    limit = 3 * LIMIT
+    saves = Saves(monkeypatch)
+    system = await cluster.start(3, setup, max_store_size=limit)
+    await write(system, range(160))
+    for name in cluster.systems:
+        await cluster.run_on(name, lambda node: node.create_snapshot())
+        saves.bytes_per_second[name] = (5 if event == "slower followers" else 20) * SIZE
+    leader = await cluster.leader()
+    saves.bytes_per_second[leader] = 20 * SIZE
+
+    async def import_data() -> None:
+        await asyncio.sleep(0.5)
+        for key in range(160, 260):
+            await write(system, [key])
+
+    async def disturb() -> None:
+        await asyncio.sleep(0.3)
+        if event == "early snapshot":
+            await cluster.run_on(leader, lambda node: node.create_snapshot())
+        await asyncio.sleep(3)
+        assert (await survey(node_parts(system))).problems[leader] is State.STORE_WAITING
+        if event == "failed snapshot":
+            saves.failing.add(leader)
+
+    async with cluster.connect() as client:
+        importing = asyncio.gather(import_data(), disturb())
+        while not importing.done():
+            await client.ref("it/small", Scripted).ask(do(lambda self, ctx: self.rows.update(a=1)), timeout=2)
+            assert all(store_of(each).data.size < 1.2 * limit for each in cluster.systems.values())
+            await asyncio.sleep(0.5)
+    saves.bytes_per_second.clear()
+    if event == "failed snapshot":
+        with pytest.raises(StoreFullError):
+            await importing
+        saves.failing.clear()
+        await asyncio.sleep(5)
+        await import_data()
+    else:
+        await importing
+    await asyncio.sleep(3)
+    assert not (await survey(node_parts(system))).problems
+
+
+@pytest.mark.parametrize("freed_share", [0.1, 0.5])
+def test_new_leader_spreads_its_remaining_memory_over_the_snapshot(freed_share: float) -> None:
+    """[ACTOR-91] A member that used more than a leader may does not stop writes when it is elected."""
+    pacer = WritePacer(0.9, FlushProgress(freed_share, done=0.2))
+    shares = [pacer.allowed_share(FlushProgress(freed_share, done)) for done in (0.2, 0.6, 1.0)]
+    assert shares == pytest.approx([0.9, 0.95, 1.0])
 
 
 @pytest.mark.slow
