@@ -37,7 +37,7 @@ class Options:
     kept_entries: int = 0
     """Number of entries to retain behind a snapshot, so that a slightly lagging follower needs no snapshot.
 
-    More are retained as long as they take less space than the snapshot, if there are other members or
+    More are retained as long as they take less space than the snapshot, if a follower may lack them or
     `SnapshotTaken.needed_from` asks for them. 0 retains none.
     """
     kept_bytes_max: int = 64 << 20

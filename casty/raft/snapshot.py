@@ -52,8 +52,8 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_fr
     """Return the first index to retain when compacting the log.
 
     Some entries covered by the snapshot are retained, so that a slightly lagging follower needs no
-    snapshot: `kept_entries` of them, or as many as fit in the snapshot's size if that is more. A sole
-    member has no follower, and rereads its log at each start, so it retains more only from `needed_from` on.
+    snapshot: `kept_entries` of them. A server rereads its log at each start, so it retains more only for its
+    followers and from `needed_from` on, and only as many as fit in the snapshot's size.
 
     Entries that follow a snapshot being transferred are also retained, or its receiver would immediately
     need another snapshot and never catch up. They are discarded once they exceed both `kept_bytes_max` and
@@ -65,11 +65,11 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_fr
     first = Index(end + 1)
     if options.kept_entries and keeps_entries:
         first = max(Index(end - options.kept_entries + 1), log.suffix_start(options.kept_bytes_max, end))
+        needed = _needed_by_followers(state)
+        if needed_from is not None:
+            needed.append(needed_from)
         cheaper_than_snapshot = log.suffix_start(snapshot.size, end)
-        if not _is_sole_member(state):
-            first = min(first, cheaper_than_snapshot)
-        elif needed_from is not None:
-            first = min(first, max(needed_from, cheaper_than_snapshot))
+        first = min(first, max(min(needed, default=first), cheaper_than_snapshot))
     for transfer in _transfers(state):
         following = Index(transfer.snapshot.last_included_index + 1)
         most = max(options.kept_bytes_max, 2 * transfer.snapshot.size)
@@ -78,9 +78,13 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_fr
     return first
 
 
-def _is_sole_member(state: State) -> bool:
-    """Return whether the latest configuration has only one server. Learners and newcomers count."""
-    return state.configurations is not None and len(state.configurations.in_force.servers) == 1
+def _needed_by_followers(state: State) -> list[Index]:
+    """Return the first index that each follower may lack, which is 1 until it responds in this term."""
+    if state.leadership is None or state.configurations is None:
+        return []
+    members = state.configurations.in_force.servers
+    followers = state.leadership.progress.values()
+    return [Index(each.acknowledged + 1) for each in followers if each.server in members]
 
 
 def _transfers(state: State) -> list[Transfer]:

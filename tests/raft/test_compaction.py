@@ -439,12 +439,12 @@ def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None
     ],
 )
 def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options: Options, kept: int) -> None:
-    """[SNAP-13] Entries that are smaller in total than the snapshot are retained, because they are cheaper to
-    send.
+    """[SNAP-13] Entries that are smaller in total than the snapshot are retained for a follower that lacks
+    them, because they are cheaper to send.
     """
     n1 = steady(1, options=options)
     n1.proposes(b"a", b"b", b"c")
-    acknowledge(n1, N2, N3)
+    acknowledge(n1, N2)
     n1.compacts(snapshot(5, 2, data))
     assert (len(n1.terms), n1.raft.log.last_index) == (kept, 5)
 
@@ -457,13 +457,50 @@ def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options
 def test_sole_member_retains_extra_entries_only_if_they_are_needed(
     needed_from: int | None, keeps_entries: bool, kept: int
 ) -> None:
-    """[SNAP-13] The snapshot is as large as three entries, which a member with peers would retain."""
+    """[SNAP-13] The snapshot is as large as three entries."""
     n1 = member(1, size=1, options=Options(expected_size=1, kept_entries=1))
     n1.tick()
     n1.proposes(b"a", b"b", b"c")
     taken = snapshot(5, 2, bytes(3 * (ENTRY_OVERHEAD + 1)))
     n1.step(SnapshotTaken(taken, keeps_entries, None if needed_from is None else Index(needed_from)))
     assert (len(n1.terms), n1.raft.log.last_index) == (kept, 5)
+
+
+@pytest.mark.parametrize("lag", range(4))
+def test_leader_retains_only_the_entries_that_its_slowest_follower_lacks(lag: int) -> None:
+    """[SNAP-13] The whole log is smaller than the snapshot."""
+    n1 = steady(1, options=keeping(1))
+    for index in (3, 4, 5):
+        n1.proposes(b"a")
+        if index <= 5 - lag:
+            acknowledge(n1, N2, N3)
+        else:
+            acknowledge(n1, N2)
+    n1.compacts(snapshot(5, 2, bytes(10_000)))
+    assert len(n1.terms) == max(1, lag)
+
+
+def test_slow_follower_needs_only_one_snapshot() -> None:
+    """[SNAP-13] The leader keeps compacting during the transfer, and while the follower replays the log."""
+    n1 = steady(1, options=Options(expected_size=3, kept_entries=1))
+
+    def write_and_compact(snapshot_bytes: int) -> None:
+        n1.proposes(b"x", b"y")
+        acknowledge(n1, N3)
+        n1.compacts(snapshot(n1.commit, 2, bytes(snapshot_bytes)))
+
+    n1.disconnects(N2)
+    write_and_compact(1)
+    n1.clear_outbox()
+    n1.connects(N2)
+    (chunk,) = chunks(n1)
+    write_and_compact(10_000)
+    n1.receives(N2, yes(chunk))
+    n1.disconnects(N2)
+    write_and_compact(10_000)
+    n1.clear_outbox()
+    n1.connects(N2)
+    assert sent(n1) == [(4, 4)]
 
 
 def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None:
