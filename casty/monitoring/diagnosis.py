@@ -45,6 +45,9 @@ def health_summary(report: Report) -> Iterator[str]:
         yield "A membership change is in progress."
     working, total, needed = report.voters
     conclusion = report.unavailable_reason or f"{report.spare or 'none'} may fail"
+    if report.unavailable_reason is None and report.spare and (loading := report.loading_voters):
+        verb = "is" if len(loading) == 1 else "are"
+        conclusion += f", but {' and '.join(loading)} {verb} still loading, so a failover may be slow"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
 
 

@@ -223,7 +223,8 @@ def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], st
     report = Report(nodes, committed=9)
     assert (report.exit_status, report.problems_of(report.members["n3"])) == (1, [state])
     spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # Only n1 can apply commands.
-    assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
+    caveat = ", but n2 and n3 are still loading, so a failover may be slow" if state is State.BEHIND else ""
+    assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail{caveat}.")
     assert f"\n  n2, n3: {words}" in text(report)
 
 
