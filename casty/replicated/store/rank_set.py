@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from casty.base.range_counts import RangeCounts
+
 WORD_BITS = 4096
 """The number of ranks per Python integer. Setting a bit copies one such word."""
+
+CACHED_WORDS_MIN = 4
+"""The count of a range is cached if the range spans this many words."""
 
 
 class RankSet:
     """A set of integers below `limit`. Ranges include `begin` and exclude `end`."""
 
-    __slots__ = ("_is_shared", "_words")
+    __slots__ = ("_counts", "_is_shared", "_words")
 
     def __init__(self, limit: int) -> None:
         self._words = [0] * (limit // WORD_BITS + 1)
         self._is_shared = False
+        self._counts: RangeCounts[int] | None = None
 
     def __contains__(self, rank: int) -> bool:
         return bool(self._words[rank // WORD_BITS] >> rank % WORD_BITS & 1)
@@ -25,9 +31,16 @@ class RankSet:
         other._words = self._words
         other._is_shared = True
         self._is_shared = True
+        if self._counts is not None:
+            other._counts = self._counts.copy()
         return other
 
     def add(self, begin: int, end: int) -> None:
+        if self._counts is not None:
+            if end != begin + 1:
+                self._counts.invalidate(begin, end)
+            elif begin not in self:
+                self._counts.adjust(begin, 1)
         for number, mask in _masks(begin, end):
             if self._is_shared:
                 self._words = self._words.copy()
@@ -35,7 +48,14 @@ class RankSet:
             self._words[number] |= mask
 
     def count(self, begin: int, end: int) -> int:
-        return sum([(self._words[number] & mask).bit_count() for number, mask in _masks(begin, end)])
+        is_large = end - begin >= CACHED_WORDS_MIN * WORD_BITS
+        if is_large and self._counts is not None and (cached := self._counts.get(begin, end)) is not None:
+            return cached
+        count = sum([(self._words[number] & mask).bit_count() for number, mask in _masks(begin, end)])
+        if is_large:
+            self._counts = self._counts or RangeCounts[int]()
+            self._counts.put(begin, end, count)
+        return count
 
     def first_missing(self, begin: int, end: int, *, reverse: bool = False) -> int | None:
         """Return the lowest rank in a range that is not in the set, or the highest if `reverse` is true."""
