@@ -21,6 +21,12 @@ from casty.replicated.api.table_keys import (
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 
+MERGED_CHANGES_MAX: Final = 16
+"""Up to this many added and deleted keys are merged into each leaf that is iterated over.
+
+More changes justify a draft of the table, which costs two pointers for each of its leaves.
+"""
+
 
 @dataclass(slots=True)
 class Rows:
@@ -61,7 +67,7 @@ class TableState[K, V]:
         self.added: dict[bytes, int] = {}
         """The insertion order of new keys, so that an iterator can skip those added after it started."""
         self._order: OrderedMap | None = None
-        """The current keys in order. Built only when a modified table is iterated."""
+        """The current keys in order. Built only when a new or much changed table is iterated."""
         self._stored_size: int | None = None
         """The number of stored rows, or None until `len` needs it."""
         self._growth = 0
@@ -143,7 +149,7 @@ class TableState[K, V]:
         order: OrderedMap
         if self._rows is None or self._is_cleared:
             order = SortedMap()
-        elif self.added or self.deleted:
+        elif len(self.added) + len(self.deleted) > MERGED_CHANGES_MAX:
             order = self._rows.data.draft([(self._rows.prefix, self._rows.prefix + LAST)])
         else:
             return self._rows.data
@@ -151,6 +157,19 @@ class TableState[K, V]:
             order.set(self._prefix + encoded_key, b"" if encoded_key in self.touched else None)
         self._order = order
         return order
+
+    def _next_keys(self, start: bytes, stop: bytes, *, reverse: bool) -> list[bytes]:
+        """Return the sorted store keys at one end of a range. They may include those of deleted rows."""
+        leaves = self._present_order().parts(start, stop, reverse=reverse)
+        keys = next(leaves, _NO_LEAF)[0] or next(leaves, _NO_LEAF)[0]  # only the first one may have none
+        if self._order is not None or not self.added:
+            return keys
+        if keys and reverse:
+            start = keys[0]
+        elif keys:
+            stop = keys[-1]
+        prefix = self._prefix
+        return sorted(keys + [prefix + key for key in self.added if start <= prefix + key < stop])
 
     def encoded_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """Yield the encoded keys in a range. The caller may modify the table while iterating."""
@@ -160,8 +179,7 @@ class TableState[K, V]:
         stop = prefix + stop
         while start < stop:
             # Look up each leaf afresh, in case the table has changed since the previous one.
-            leaves = self._present_order().parts(start, stop, reverse=reverse)
-            keys = next(leaves, _NO_LEAF)[0] or next(leaves, _NO_LEAF)[0]  # only the first one may have none
+            keys = self._next_keys(start, stop, reverse=reverse)
             if not keys:
                 return
             if reverse:

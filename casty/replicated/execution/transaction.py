@@ -4,8 +4,8 @@ Each message to an actor has an `Invocation`, whose writes are appended to a lis
 that is asked again reads a draft that includes its earlier writes. A failed invocation truncates the list
 to its savepoint. Finally, the list is merged into one set of writes.
 
-A transaction never modifies the data that it reads. It can therefore be discarded at any time, and an actor
-can ask other actors while iterating over a table.
+A transaction never modifies the store, or the draft of a running actor. It can therefore be discarded at any
+time, and an actor can ask other actors while iterating over a table.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Final, Protocol
 from casty.base import platform
 from casty.base.sorted_map import OrderedMap
 from casty.errors import ReentrancyError
+from casty.replicated.execution.actor_draft import ActorDraft
 from casty.replicated.execution.index_changes import IndexChanges
 from casty.replicated.store import ids
-from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import Channel, OutboxMessage
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
@@ -48,8 +48,6 @@ class Step(Protocol):
     """The `Invocation` attributes that a transaction needs in order to commit or roll back."""
 
     address: str
-    data: OrderedMap
-    """The state that the invocation started from."""
     writes: Writes
     sent: list[tuple[Channel, OutboxMessage]]
     counts: Counts
@@ -62,6 +60,7 @@ class Transaction:
 
     __slots__ = (
         "_causation_id",
+        "_drafts",
         "_index_changes",
         "_latest",
         "_running",
@@ -89,6 +88,8 @@ class Transaction:
         self._running: list[str] = []
         self._steps: list[Step] = []
         self._latest: dict[str, Step | None] = {}
+        self._drafts: dict[str, ActorDraft] = {}
+        """The drafts of the actors that were asked again after their first change."""
         self._index_changes: IndexChanges | None = None
 
     @property
@@ -116,9 +117,9 @@ class Transaction:
         step = self._latest.get(address)
         if step is None:
             return self.view.data, {}
-        draft = step.data.draft(store_keys.ranges_of(address))
-        step.writes.apply_to(draft)
-        return draft, step.counts
+        if address not in self._drafts:
+            self._drafts[address] = ActorDraft(self.view.data, address, step.writes)
+        return self._drafts[address].read(), step.counts
 
     def index_changes(self) -> IndexChanges:
         """Return the index entries as this transaction has changed them so far."""
@@ -151,6 +152,8 @@ class Transaction:
         if step.writes.keys or step.writes.ranges:
             self._latest[step.address] = step
             self._steps.append(step)
+            if step.address in self._drafts:
+                self._drafts[step.address].push(step.writes)
 
     def roll_back(self, savepoint: int) -> None:
         """Undo the innermost invocation, including the changes of the actors that it asked."""
@@ -158,6 +161,8 @@ class Transaction:
         while len(self._steps) > savepoint:
             step = self._steps.pop()
             self._latest[step.address] = step.previous
+            if step.address in self._drafts:
+                self._drafts[step.address].pop()
         if self._index_changes is not None:
             self._index_changes.roll_back(savepoint)
 
@@ -167,6 +172,7 @@ class Transaction:
         # Steps refer back to the transaction. Breaking the cycle frees them without the garbage collector.
         self._steps = []
         self._latest.clear()
+        self._drafts.clear()
         sent = [channel for step in steps for channel, _ in step.sent]
         if len(steps) == 1:
             return steps[0].writes, sent

@@ -18,6 +18,7 @@ import pytest
 from casty import ApplicationError, Table
 from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
+from casty.replicated.api import table_state
 from casty.replicated.api.table import open_table, state_of
 from casty.replicated.api.table_state import Rows, TableState
 from casty.replicated.store.keys import NO_METADATA, split_record
@@ -31,6 +32,8 @@ from tests.support import seeds
 @pytest.fixture(autouse=True)
 def small_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorted_map, "LEAF_SIZE", 4)
+    monkeypatch.setattr(sorted_map, "CACHED_LEAVES_MIN", 1)
+    monkeypatch.setattr(table_state, "MERGED_CHANGES_MAX", 4)
 
 
 @seeds(20)
