@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, cast
 
 from casty.base.addresses import actor_type_of
@@ -98,7 +99,7 @@ class ActorRegistry:
         elif is_stored:
             decode = self.states.decode
         elif is_restricted:
-            decode = self.states.decode_limited
+            decode = partial(self.states.decode_limited, is_checked=True)  # by the type filter, below
         else:
             decode = self.states.decode_request
         try:
