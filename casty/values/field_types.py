@@ -83,7 +83,22 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
     if all(part is _ANY for part in parts) or origin is not cls:
         return Check(lambda value: isinstance(value, kinds))
     is_fixed = cls is tuple and arguments[-1] is not ...
+    if cls in (list, tuple) and not is_fixed:
+        return _sequence_check(cls, parts)
     return Check(lambda value: isinstance(value, kinds) and _items_fit(value, parts, is_fixed), is_deep=True)
+
+
+def _sequence_check(cls: type, parts: list[Check]) -> Check:
+    """Build the check for `list[T]` or `tuple[T, ...]`, which usually needs just the classes of the items."""
+    fitting = parts[0].fitting
+
+    def fits(value: Any) -> bool:
+        kind: object = value.__class__
+        if kind is cls and fitting.issuperset(map(type, value)):
+            return True
+        return isinstance(value, cls) and _items_fit(value, parts, is_fixed=False)
+
+    return Check(fits, is_deep=True)
 
 
 def _is_kind(cls: object) -> bool:
