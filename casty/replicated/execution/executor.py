@@ -50,6 +50,7 @@ from casty.runtime.forgotten_await import detect_forgotten_awaits
 from casty.runtime.message_types import requires_reply
 from casty.runtime.no_await import run_without_await
 from casty.values.application_errors import text_only
+from casty.values.copying import Copy
 from casty.values.packing import pack
 from casty.values.value_codec import ValueCodec
 
@@ -103,7 +104,7 @@ class Executor:
         self._time_limit = time_limit
         self._guard = Guard(node, registry, time_limit, poison_detector)
         self._tracing = node.tracing
-        self._invoke = partial(telemetry.measure, self._run)
+        self._invoke: Callable[[Invocation, bytes | Copy], Response] = partial(telemetry.measure, self._run)
         """Runs one message of a transaction. It must be called in a fresh `contextvars.Context`."""
         self._environment = Environment(
             registry.classes,
@@ -224,7 +225,7 @@ class Executor:
             except AbortedError:
                 return False
 
-    def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
+    def _invoke_asked(self, invocation: Invocation, data: bytes | Copy) -> Response:
         """Run a message that one actor sent to another with `ask`, within the same transaction.
 
         Failures are reported to telemetry here, because only the asking actor sees the response.
@@ -234,14 +235,18 @@ class Executor:
             self._telemetry.report_failure_here(invocation.address, error_text(response))
         return response
 
-    def _run(self, invocation: Invocation, data: bytes) -> Response:
+    def _run(self, invocation: Invocation, data: bytes | Copy) -> Response:
         current.set(invocation)
         transaction = invocation.transaction
-        message = None
+        message: object = None
         savepoint = transaction.begin(invocation.address)
         try:
-            is_stored = invocation.sender is None and not invocation.is_read_only
-            actor_class, message = self._registry.decode(invocation, data, is_stored=is_stored)
+            if isinstance(data, Copy):
+                actor_class = self._registry.classes[invocation.name]
+                message = data.value
+            else:
+                is_stored = invocation.sender is None and not invocation.is_read_only
+                actor_class, message = self._registry.decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
                 return failure(NOT_PERMITTED, f"only replicated actors may send {type(message).__qualname__}")
@@ -261,9 +266,9 @@ class Executor:
             raise TimeLimitExceeded
         if transaction.unreadable is not None:
             raise transaction.unreadable
-        if invocation.answer is None:
-            return _NO_REPLY
-        return Response(OK, invocation.answer)
+        if isinstance(invocation.answer, bytes):
+            return Response(OK, invocation.answer)
+        return _NO_REPLY  # the asking actor takes a copied reply from the invocation
 
     def _receive(self, invocation: Invocation, actor_class: ActorClass, message: object) -> None:
         """Load the actor, run `receive`, and leave the changes in `invocation.writes`."""

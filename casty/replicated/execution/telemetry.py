@@ -83,9 +83,7 @@ class Telemetry:
         self._raised: _Raised | None = None
         self._log = LimitedLogger(logger, node.log_limiter)
 
-    def measure(
-        self, run: Callable[[Invocation, bytes], Response], invocation: Invocation, data: bytes
-    ) -> Response:
+    def measure[M](self, run: Callable[[Invocation, M], Response], invocation: Invocation, data: M) -> Response:
         """Call `run` for one message, and record the message and its duration in the actor's metrics."""
         actor_class = self._classes.get(invocation.name)
         if actor_class is not None:
