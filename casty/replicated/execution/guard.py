@@ -18,13 +18,16 @@ from casty.replicated.protocol.requests import (
     TIME_LIMIT,
     failure,
 )
+from casty.values.copying import Copy
 from casty.wire.member_schema import type_name_of
 
 logger = logger_of(__name__)
 
 
-def _kind_in(message: bytes) -> str:
-    """Describe the type of an encoded message, for use in an error message."""
+def _kind_in(message: bytes | Copy) -> str:
+    """Describe the type of a message, for use in an error message."""
+    if isinstance(message, Copy):
+        return f"a message of the type {shown(type(message.value).__qualname__)}"
     try:
         return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
     except Exception:  # a client may send any bytes
@@ -86,7 +89,9 @@ class Guard:
         finally:
             location = limit.leave()
             poison_detector.leave()
-        who = self._interrupted or f"{_kind_in(message)} for {address}"
+        who = f"{_kind_in(message)} for {address}"
+        if self._interrupted not in (None, who):
+            location = f"{location}, while its nested ask ran {self._interrupted}"
         self._interrupted = None
         text = (
             f"{who} took longer than {limit.seconds:g} s, at {location}; "
@@ -94,7 +99,7 @@ class Guard:
         )
         raise self._abort(address, TIME_LIMIT, text)
 
-    def record_interrupted(self, address: str, message: bytes) -> None:
+    def record_interrupted(self, address: str, message: bytes | Copy) -> None:
         """Record which message the time limit interrupted. With nested asks, keep the innermost message."""
         if self._interrupted is None:
             self._interrupted = f"{_kind_in(message)} for {address}"

@@ -262,7 +262,9 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
             with pytest.raises(ActorFailedError, match=text) as caught:
                 await buggy.ask(message, timeout=BOUND)
             assert caught.value.effect == "no"
-        with pytest.raises(ActorFailedError, match="type 'Act' for buggy/inner took longer"):
+        with pytest.raises(
+            ActorFailedError, match=r"for buggy/a took longer .* nested ask .*'Act' for buggy/inner"
+        ):
             await buggy.ask(Plan("spin", "ask"), timeout=BOUND)
         with pytest.raises(ActorFailedError, match=r"TimeLimitExceeded.*Buggy.receive"):
             await buggy.ask(Look("large"), timeout=BOUND)
