@@ -1,4 +1,4 @@
-"""Draws the README's chart: six workloads, including those where another system is faster than Casty."""
+"""Draws the README's chart: eight workloads, including those where another system is faster than Casty."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANELS: Final = {
+    "TPC-C mix, 32 at a time": "Derived from TPC-C, 32 at a time",
+    "TPC-C mix, 1 at a time": "Derived from TPC-C, 1 at a time",
     "transfer, 10 accounts, 64 at a time": "Transfers, 10 accounts, 64 at a time",
     "transfer, 1,000 accounts, 64 at a time": "Transfers, 1,000 accounts, 64 at a time",
     "checkout with a job, 64 at a time": "Checkouts with a job, 64 at a time",
@@ -68,8 +70,8 @@ def draw(sections: Mapping[str, Section]) -> Figure:
     from matplotlib.patches import Patch
 
     results = {workload: bars for section in sections.values() for workload, bars in section["panels"].items()}
-    figure = Figure(figsize=(8.8, 4.5), layout="constrained")
-    grid = figure.add_gridspec(3, 2, hspace=0.12)
+    figure = Figure(figsize=(8.8, 5.8), layout="constrained")
+    grid = figure.add_gridspec(4, 2, hspace=0.12)
     for position, (workload, title) in enumerate(PANELS.items()):
         bars = results.get(workload, {})
         if len(bars) > 1:
