@@ -47,6 +47,20 @@ async def test_of_two_new_processes_one_gets_the_node_id() -> None:
             answering.cancel()
 
 
+async def test_id_conflicts_do_not_extend_the_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-3: Otherwise, the dead connections of a node in a crash loop would pile up."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 2 * p.HELLO_SECONDS_MAX)
+    async with client(node_id="a") as a, peer_of(a) as incumbent, peer_of(a, greet=False) as newcomer:
+        answering = asyncio.create_task(incumbent.error())  # no error comes, but this answers pings
+        newcomer.send(newcomer.hello())
+        error = (await newcomer.next_of(p.ERROR)).payload
+        assert error["code"] == "HELLO_TIMEOUT"
+        assert "another process still claimed" in str(error)
+        assert await newcomer.refused() is None
+        assert not answering.done()
+        answering.cancel()
+
+
 async def test_a_new_process_that_disconnects_replaces_no_incumbent() -> None:
     """HELLO-7: The incumbent's connection stays open."""
     async with client(node_id="a") as a, peer_of(a) as incumbent:
