@@ -61,7 +61,7 @@ METRICS: Final = {
     "store_pinned_bytes": Metric("gauge", "Memory of the store that no snapshot can currently free."),
     "store_data_bytes": Metric("gauge", "Size of all data in the store, whether in memory or on disk."),
     "store_paged": Metric("gauge", "1 if the store reads from its snapshot on disk."),
-    "store_wait_seconds_total": Metric("counter", "Time that the store was full and waited for a snapshot."),
+    "store_wait_seconds_total": Metric("counter", "Time that writes waited for a snapshot to advance."),
     "store_checking": Metric("gauge", "1 while the compatibility check runs, even in the background."),
     "store_unreadable": Metric("gauge", "Stored actors, messages and jobs that this member cannot read."),
     "clock_skew_seconds": Metric("gauge", "How far this node's clock is ahead of the voters' clocks."),

@@ -35,7 +35,7 @@ class MemoryQuota(MeshObserver):
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
         self.memory = StoreMemory(host, store)
         self.waited_seconds = 0.0
-        """Approximately how long the store has been full and waiting for snapshots, in total."""
+        """Approximately how long writes have waited for snapshots to advance, in total."""
         self._node = node
         self._host = host
         self._store = store

@@ -93,7 +93,8 @@ async def test_a_slow_snapshot_delays_writes(
         assert writing.done() != leads
         assert LIMIT <= store.data.size < (1.2 if leads else 2.4) * LIMIT  # a batch is applied as a whole
         assert "writes wait for its snapshot" in " ".join(conclusions(await survey(node_parts(system)), ""))
-        saves.hanging.clear()
+        asyncio.get_running_loop().call_later(0.1, saves.hanging.clear)
+        assert not (await survey(node_parts(system))).problems  # a wait that ends at once needs no action
         await writing
     await asyncio.sleep(2)
     assert store.data.size < LIMIT < 100 * SIZE < store.data.total_bytes
