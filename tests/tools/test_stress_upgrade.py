@@ -51,11 +51,11 @@ def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> N
 @pytest.mark.parametrize(
     ("version", "checkout", "reason"),
     [
-        (Version(0, 4, 9), Version(0, 5, 0), "from 0.5.0 on"),
-        (Version(0, 5, 0, is_release=False, suffix="rc1"), Version(0, 5, 0), "from 0.5.0 on"),
-        (Version(0, 5, 9), Version(0, 7, 0), "adjacent minor version"),
-        (Version(0, 7, 0), Version(0, 5, 0), "adjacent minor version"),
-        (Version(0, 5, 0), Version(1, 5, 0), "adjacent minor version"),
+        (Version(0, 5, 9), Version(0, 6, 0), "from 0.6.0 on"),
+        (Version(0, 6, 0, is_release=False, suffix="rc1"), Version(0, 6, 0), "from 0.6.0 on"),
+        (Version(0, 6, 9), Version(0, 8, 0), "adjacent minor version"),
+        (Version(0, 8, 0), Version(0, 6, 0), "adjacent minor version"),
+        (Version(0, 6, 0), Version(1, 6, 0), "adjacent minor version"),
     ],
     ids=str,
 )
@@ -66,9 +66,9 @@ def test_other_versions_are_refused(version: Version, checkout: Version, reason:
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["HEAD^"], "HEAD^ is Casty 0.4.0, but rolling upgrades are supported only from 0.5.0 on"),
+        (["HEAD^"], "HEAD^ is Casty 0.5.0, but rolling upgrades are supported only from 0.6.0 on"),
         (["missing"], "missing is not a commit"),
-        ([], "no release in the history can share a cluster with 0.5.1.dev0"),
+        ([], "no release in the history can share a cluster with 0.6.1.dev0"),
     ],
 )
 def test_the_command_explains_a_refusal(
@@ -78,8 +78,8 @@ def test_the_command_explains_a_refusal(
     arguments: list[str],
     reason: str,
 ) -> None:
-    commit(repository, "0.4.0")
-    commit(repository, "0.5.1.dev0")
+    commit(repository, "0.5.0")
+    commit(repository, "0.6.1.dev0")
     monkeypatch.setattr(upgrade, "CHECKOUT", repository)
     with pytest.raises(SystemExit, match="2"):
         cli.parse(["upgrade", *arguments])
@@ -87,27 +87,27 @@ def test_the_command_explains_a_refusal(
 
 
 def test_the_default_is_the_commit_that_set_the_newest_release(repository: Path) -> None:
-    commit(repository, "0.5.0")
-    release = commit(repository, "0.5.1")
-    commit(repository, "0.5.1", "  # an edit that keeps the version")
-    commit(repository, "0.6.0.dev0")
+    commit(repository, "0.6.0")
+    release = commit(repository, "0.6.1")
+    commit(repository, "0.6.1", "  # an edit that keeps the version")
+    commit(repository, "0.7.0.dev0")
     assert revisions.newest_release(repository).commit == release
 
 
 def test_the_start_of_a_shallow_clone_is_not_a_release(repository: Path, tmp_path: Path) -> None:
-    commit(repository, "0.5.0")
-    commit(repository, "0.5.0", "  # a later commit")
+    commit(repository, "0.6.0")
+    commit(repository, "0.6.0", "  # a later commit")
     git(tmp_path, "clone", "--depth=1", repository.as_uri(), "clone")
     with pytest.raises(RevisionError, match="git fetch --unshallow"):
         revisions.newest_release(tmp_path / "clone")
 
 
 def test_an_uncommitted_change_makes_the_trees_differ(repository: Path, tmp_path: Path) -> None:
-    commit(repository, "0.5.0")
+    commit(repository, "0.6.0")
     exported = tmp_path / "exported"
     revisions.export(repository, revisions.resolve(repository, "HEAD"), exported)
     assert not revisions.changed_modules(exported, repository)
-    (repository / revisions.VERSION_FILE).write_text('__version__ = "0.5.1"\n')
+    (repository / revisions.VERSION_FILE).write_text('__version__ = "0.6.1"\n')
     assert revisions.changed_modules(exported, repository) == {Path(revisions.VERSION_FILE)}
 
 

@@ -15,7 +15,7 @@ from stress.transfers.accounts import Statement
 from stress.upgrade import process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
-from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
+from stress.upgrade.processes import Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
 HOST: Final = "host"
@@ -37,17 +37,12 @@ class Cluster(Processes):
     Args:
         nodes: The manager of the child processes and their files.
         trees: For each of "old" and "new", the directory that contains that version's `casty` package.
-        store_format: The store format with which the old version starts. With `NEW_FORMAT`, the indexes and
-            distributed actors exist from the start. Otherwise they must be deployed after the activation.
     """
 
-    def __init__(self, nodes: Nodes, trees: Mapping[str, Path], store_format: int) -> None:
+    def __init__(self, nodes: Nodes, trees: Mapping[str, Path]) -> None:
         super().__init__(nodes, trees)
         self.ledger = Ledger(nodes.folder)
-        self._first_format = store_format
-        self._has_features = store_format == NEW_FORMAT
-        self._has_unique_cards = store_format == NEW_FORMAT
-        self._expected_index_events = ["n3: built"]
+        self._expected_index_events: list[str] = []
         """All that the members may log about the unique index."""
         self._archive = nodes.folder / "archive"
         self._final_statements: list[Statement] = []
@@ -61,25 +56,20 @@ class Cluster(Processes):
             await self._start_member(name, "old")
         for name in MEMBERS:
             await self._wait_until_ready(name)
-        if self._first_format == NEW_FORMAT:
-            await self._call(MEMBERS[0], "issue_cards")
+        await self._call(MEMBERS[0], "issue_cards")
         # A snapshot includes the callback's state, and so the signature, only after the first command.
-        # Casty 0.5 keeps the old store format if that command is the first write.
         await self._call(MEMBERS[0], "append", 1)
-        if self._first_format == OLD_FORMAT:
-            await self._call(MEMBERS[0], "issue_cards")
         for name in MEMBERS:
-            await self._check_format(name, self._first_format)
+            await self._check_format(name)
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(
                 name, version, "client", files=files, first_number=index * 1_000_000, **self._contact()
             )
-        if self._first_format == NEW_FORMAT:
-            await self._wait_until_accounts_exist()
-            await self._check_index(MEMBERS[0])
-            self._expected_index_events = self._unique_index_events()
-            await self._start_host_and_duplicates()
+        await self._wait_until_accounts_exist()
+        await self._check_index(MEMBERS[0])
+        self._expected_index_events = self._unique_index_events()
+        await self._start_host_and_duplicates()
 
     async def switch_host(self, version: str) -> None:
         """Restart the non-member host on another version."""
@@ -110,36 +100,6 @@ class Cluster(Processes):
         await self._wait_for_restore(name, {self._signature(sender) for sender in senders})
         await self._wait_until_ready(name)
 
-    async def check_new_format(self) -> None:
-        """Check that a leader has activated the new store format, and that Casty 0.5's command agrees."""
-        for name in MEMBERS:
-            await self._check_format(name, NEW_FORMAT)
-        options = ["--cluster", self._nodes.folder.name, "--seeds", ",".join(self._seeds())]
-        await self._casty("old", "activate-format", str(NEW_FORMAT), "--yes", *options)
-
-    async def deploy_unique_index(self) -> None:
-        """Restart each member with a unique index, let the old version build it, and start the host.
-
-        From then on, the clients keep trying to store a duplicate, and every check covers the index.
-        """
-        self._has_unique_cards = True
-        await self._call("n2", "lead")
-        for name in ("n1", "n3"):
-            await self.switch(name, self.versions[name])
-        await self._call("n3", "lead")
-        async for _ in self._polls(lambda: "n3 did not build the unique index"):
-            if self._unique_index_events():
-                break
-        await self.switch("n2", self.versions["n2"])
-        await self._start_host_and_duplicates()
-
-    async def deploy_features(self) -> None:
-        """Restart each member with another index and a distributed actor, and use them."""
-        self._has_features = True
-        for name in MEMBERS:
-            await self.switch(name, "new")
-        await self._check_features(MEMBERS)
-
     async def check(self, leader: str) -> None:
         """Check progress and idempotency keys under this leader, and audit all transfers so far."""
         # A busy machine can cause an election. The checks count only if the intended member still leads.
@@ -151,12 +111,9 @@ class Cluster(Processes):
                 break
         segment_count = self._count_segments()
         await self._audit()
-        if HOST in self._nodes.running:
-            await self._check_halls()
-        if self._has_unique_cards:
-            await self._check_unique_index(leader)
-        if self._has_features:
-            await self._check_features(MEMBERS)
+        await self._check_halls()
+        await self._check_unique_index(leader)
+        await self._check_features(MEMBERS)
         await self._check_archive(leader, segment_count)
 
     async def finish(self) -> None:
@@ -206,8 +163,6 @@ class Cluster(Processes):
     def _member_settings(self, name: str, version: str) -> dict[str, object]:
         return {
             "signature": f"{name} ({version})",
-            "has_features": self._has_features,
-            "has_unique_cards": self._has_unique_cards,
             "node_id": name,
             "persistence_dir": str(self._nodes.folder / name),
             **self._contact(without=name),
@@ -269,11 +224,8 @@ class Cluster(Processes):
             raise CheckError(f"both versions should write to one chain, but the archive has {chains}")
 
     async def _check_halls(self) -> None:
-        """Check that the members, the host and, if it can, the new client reach the host's actors."""
-        callers = [*MEMBERS, HOST]
-        # Casty 0.5 neither makes nor serves a client's calls to distributed actors.
-        if all(self.versions[name] == "new" for name in callers):
-            callers.append("new-client")
+        """Check that the members, the host and both clients reach the host's actors."""
+        callers = [*MEMBERS, HOST, *CLIENTS]
         for hall in range(HALLS):
             await self._check_room(f"hall/{hall}", callers)
 

@@ -9,7 +9,7 @@ from stress.nodes import CheckError
 from stress.transfers.accounts import OPENING_BALANCE, Statement, Transfer
 from stress.upgrade.ledger import Reply
 from stress.upgrade.process import ACCOUNTS
-from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
+from stress.upgrade.processes import Processes
 
 NAME: Final = "embedded"
 
@@ -20,19 +20,12 @@ DELAY_SECONDS: Final = 3600.0
 class Embedded(Processes):
     """The upgrade drill for a single embedded node, which it restarts alternately on both versions."""
 
-    async def run(self, store_format: int) -> None:
-        """Upgrade, roll back, deploy indexes, and restore the old version's backup.
-
-        Args:
-            store_format: The store format with which the old version starts.
-        """
+    async def run(self) -> None:
+        """Upgrade, roll back, deploy indexes, and restore the old version's backup."""
         replies: dict[Transfer, Reply] = {}
-        if store_format == OLD_FORMAT:
-            await self._open("old", "data", store_format=OLD_FORMAT)
-        else:
-            await self._open("old", "data")
+        await self._open("old", "data")
         await self._call(NAME, "issue_cards")
-        await self._check_format(NAME, store_format)
+        await self._check_format(NAME)
         await self._transfer(replies)
         await self._call(NAME, "snapshot")
         statements = await self._transfer(replies)
@@ -45,7 +38,7 @@ class Embedded(Processes):
         for version in ("new", "old"):
             await self._open(version, "data")
             statements = await self._verify(replies, statements)
-            await self._check_format(NAME, NEW_FORMAT)
+            await self._check_format(NAME)
             await self._stop(NAME)
 
         await self._open("new", "data", has_features=True)
@@ -58,7 +51,7 @@ class Embedded(Processes):
         await self._open("new", "restored")
         await self._casty("new", "actors", "resume", "--seeds", self._nodes.running[NAME].listen)
         await self._verify(backed_up_replies, backed_up_statements)
-        await self._check_format(NAME, NEW_FORMAT)
+        await self._check_format(NAME)
         await self._stop(NAME)
 
     async def _open(self, version: str, directory: str, **options: object) -> None:

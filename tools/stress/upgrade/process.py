@@ -252,22 +252,20 @@ def exit_on_error() -> Iterator[None]:
         os._exit(1)
 
 
-def declare(system: DistributedActorSystem, *, has_features: bool, has_unique_cards: bool = False) -> None:
-    """Declare the application's actors, with or without those that need store format 5."""
+def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
+    """Declare the application's actors, with or without indexes and distributed actors."""
     system.replicate("teller", Teller)
     if has_features:
         features.declare(system)
     else:
         system.replicate("account", account_class(0))
-        system.replicate("card", UniqueCard if has_unique_cards else Card)
+        system.replicate("card", Card)
 
 
-def create_member(
-    signature: str, *, has_features: bool, has_unique_cards: bool, **options: Any
-) -> tuple[DistributedActorSystem, Member]:
+def create_member(signature: str, **options: Any) -> tuple[DistributedActorSystem, Member]:
     # The handler time limit is off, because a busy machine can exceed it.
     system = DistributedActorSystem("127.0.0.1", 0, kept_entries=KEPT_ENTRIES, transaction_timeout=0, **options)
-    declare(system, has_features=has_features, has_unique_cards=has_unique_cards)
+    declare(system, has_features=True)
     return system, Member(system, signature)
 
 

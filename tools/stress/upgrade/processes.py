@@ -27,11 +27,8 @@ WAIT_SECONDS: Final = 90.0
 
 POLL_SECONDS: Final = 0.2
 
-OLD_FORMAT: Final = 4
-"""The store format that a cluster of Casty 0.5 may have kept through earlier upgrades."""
-
-NEW_FORMAT: Final = 5
-"""The store format that a leader of Casty 0.6 or later activates by itself."""
+STORE_FORMAT: Final = 5
+"""The store format that both versions use. A later one would rule out the rollback."""
 
 ROOMS: Final = 12
 """The number of distributed actors that a check calls."""
@@ -128,11 +125,13 @@ class Processes:
             output = path.read_text(encoding="utf-8", errors="replace").strip()
             raise CommandError(f"{title} exited with status {status}: {output}")
 
-    async def _check_format(self, name: str, expected: int) -> None:
-        """Raise CheckError unless a node's store has this format."""
+    async def _check_format(self, name: str) -> None:
+        """Raise CheckError unless a node's store has `STORE_FORMAT`."""
         found = await self._call(name, "store_format")
-        if found != expected:
-            raise CheckError(f"{name} ({self.versions[name]}) has store format {found}; expected {expected}")
+        if found != STORE_FORMAT:
+            raise CheckError(
+                f"{name} ({self.versions[name]}) has store format {found}; expected {STORE_FORMAT}"
+            )
 
     async def _check_features(self, names: Sequence[str]) -> None:
         """Check that indexes and distributed actors work through each named process, waiting until they answer.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import re
 import subprocess
-import sys
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +33,7 @@ class Version:
         return f"{self.major}.{self.minor}.{self.patch}{self.suffix}"
 
 
-FIRST_COVERED: Final = Version(0, 5, 0)
+FIRST_COVERED: Final = Version(0, 6, 0)
 
 
 @dataclass(frozen=True)
@@ -60,13 +59,6 @@ def version_in(tree: Path) -> Version:
     if version is None:
         raise RevisionError(f'{tree / VERSION_FILE} must contain a line such as __version__ = "0.5.0"')
     return version
-
-
-def keeps_old_format(tree: Path) -> bool:
-    """Return whether the `casty` package in a directory leaves store formats to the operator, as 0.5 does."""
-    program = "import casty, inspect; print('store_format' in inspect.signature(casty.embedded).parameters)"
-    # `python -c` looks in the working directory first.
-    return subprocess.check_output([sys.executable, "-c", program], cwd=tree).strip() == b"True"
 
 
 def resolve(repository: Path, name: str) -> Revision:

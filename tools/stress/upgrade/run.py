@@ -1,6 +1,6 @@
 """Upgrade a cluster from a git revision to the checkout, roll it back, and upgrade it for good.
 
-The compatibility policy must cover the revision: 0.5.0 or later, with the same minor version as the checkout
+The compatibility policy must cover the revision: 0.6.0 or later, with the same minor version as the checkout
 or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The checkout
 includes uncommitted changes.
 
@@ -9,16 +9,10 @@ transaction between two actors that writes to a table, sends a message, starts a
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
 One leader is killed with SIGKILL.
 
-The members write to an archive, and a non-member node hosts distributed actors. That host runs each version
+The members have two indexes and an archive, and a non-member node hosts distributed actors too.
+That host runs each version
 beside members of the other. At the end, both versions verify and restore the archive. Then an embedded node is
 upgraded and rolled back, and the new version restores a backup of the old one.
-
-All this happens once for each store format with which the old version can start:
-
-- From format 5, the members have two indexes and distributed actors of their own from the start.
-- From format 4, which needs Casty 0.5, the first leader of the new version must activate format 5 by itself,
-  and the rollback runs under that format. The old version then builds a unique index, and the host starts.
-  The members get the other index and their distributed actors after the last upgrade.
 
 The test fails if, in any phase,
 
@@ -27,13 +21,12 @@ The test fails if, in any phase,
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
-- the new version does not activate format 5, or `casty activate-format 5` of Casty 0.5 then fails;
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
 - two processes reach different instances of a distributed actor;
 - a leader does not extend the archive's first chain, or the restored data differs from the cluster's;
 - a process imports any module of Casty from the wrong tree.
 
-A run takes about three minutes for each store format.
+A run takes about three minutes.
 """
 
 from __future__ import annotations
@@ -44,11 +37,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from stress.nodes import CheckError, Nodes
+from stress.nodes import Nodes
 from stress.upgrade import revisions
 from stress.upgrade.cluster import MEMBERS, Cluster
 from stress.upgrade.embedded import Embedded
-from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, TOOLS
+from stress.upgrade.processes import TOOLS
 
 CHECKOUT: Final = TOOLS.parent
 
@@ -61,10 +54,9 @@ class Phase(NamedTuple):
     action: Callable[[Cluster], Awaitable[None]]
 
 
-START: Final = Phase("start the old version", "n2", Cluster.form)
-FIRST_UPGRADE: Final = Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new"))
-
-LATER_PHASES: Final = (
+PHASES: Final = (
+    Phase("start the old version", "n2", Cluster.form),
+    Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new")),
     Phase("send n1 a snapshot of the old version", "n2", lambda cluster: cluster.send_snapshot("n2", "n1")),
     Phase("upgrade the leader n2", "n3", lambda cluster: cluster.switch("n2", "new")),
     Phase("send n3 a snapshot of the new version", "n1", lambda cluster: cluster.send_snapshot("n1", "n3")),
@@ -83,31 +75,16 @@ LATER_PHASES: Final = (
 )
 
 
-def phases(store_format: int) -> list[Phase]:
-    """Return the phases of a run in which the old version starts with this store format."""
-    if store_format == NEW_FORMAT:
-        return [START, FIRST_UPGRADE, *LATER_PHASES]
-    return [
-        START,
-        FIRST_UPGRADE,
-        Phase(f"check that n1 has activated store format {NEW_FORMAT}", "n1", Cluster.check_new_format),
-        Phase("deploy a unique index and the host", "n1", Cluster.deploy_unique_index),
-        *LATER_PHASES,
-        Phase("deploy another index and distributed actors on the members", "n3", Cluster.deploy_features),
-    ]
-
-
-async def run(folder: Path, old: Path, new: Path, store_format: int = NEW_FORMAT) -> None:
+async def run(folder: Path, old: Path, new: Path) -> None:
     """Upgrade from the `casty` package in `old` to the one in `new`: first a cluster, then an embedded node.
 
-    The old version starts with `store_format`. The nodes keep their files in `folder`.
+    The nodes keep their files in `folder`.
     """
     trees = {"old": old, "new": new}
-    plan = phases(store_format)
     async with Nodes("upgrade", folder) as nodes:
-        cluster = Cluster(nodes, trees, store_format)
-        for number, phase in enumerate(plan, 1):
-            print(f"phase {number} of {len(plan)}: {phase.title}", flush=True)
+        cluster = Cluster(nodes, trees)
+        for number, phase in enumerate(PHASES, 1):
+            print(f"phase {number} of {len(PHASES)}: {phase.title}", flush=True)
             began = time.monotonic()
             before = cluster.ledger.completed.copy()
             await phase.action(cluster)
@@ -127,7 +104,7 @@ async def run(folder: Path, old: Path, new: Path, store_format: int = NEW_FORMAT
             print(f"restore the archive with the {version} version", flush=True)
             await cluster.restore_archive(version)
         print("embedded node: open the old version's directory and its backup", flush=True)
-        await Embedded(nodes, trees).run(store_format)
+        await Embedded(nodes, trees).run()
 
 
 def _revision(name: str) -> revisions.Revision:
@@ -148,12 +125,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="REVISION",
         help="a git revision (default: the commit that set the version of the newest covered release)",
     )
-    parser.add_argument(
-        "--store-format",
-        type=int,
-        choices=[OLD_FORMAT, NEW_FORMAT],
-        help="start only from this store format (default: from each that the old version can start with)",
-    )
 
 
 async def stress(options: argparse.Namespace, folder: Path) -> None:
@@ -171,18 +142,4 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
         print(f"library modules that differ: {len(changed)}")
     else:
         print("the library is identical in both trees, so this run tests restarts but not compatibility")
-    for store_format in _store_formats(old, options.store_format):
-        print(f"starting from store format {store_format}", flush=True)
-        subfolder = folder / f"format-{store_format}"
-        subfolder.mkdir()
-        await run(subfolder, old, new, store_format)
-
-
-def _store_formats(old: Path, requested: int | None) -> list[int]:
-    """Return the store formats to start from. Raise CheckError if `old` cannot start with the requested one."""
-    possible = [OLD_FORMAT, NEW_FORMAT] if revisions.keeps_old_format(old) else [NEW_FORMAT]
-    if requested is None:
-        return possible
-    if requested not in possible:
-        raise CheckError(f"the old version cannot start with store format {requested}; name a revision of 0.5")
-    return [requested]
+    await run(folder, old, new)
