@@ -186,7 +186,6 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("unready", "bool", optional=True),
             Field("code", "u63", optional=True),
             Field("replaying", "bool", optional=True),
-            Field("verified", "u63", optional=True),
             Field("collisions", "bin", optional=True),
             Field("serves_reads", "bool", optional=True),
         ),

@@ -167,11 +167,6 @@ def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[st
             effect = "Only the leader writes to it"
         names = ", ".join(archive.unconfigured)
         yield f"Only some members have an archive. {effect}. Set the same --archive on {names}."
-    if archive.is_fork:
-        yield (
-            "This cluster has found another history with its id in the archive, so a restore needs --chain. "
-            "Check that no copy of a data directory is still running with the same archive."
-        )
 
 
 def pause_alerts(paused: Mapping[str, str], options: str) -> Iterator[Alert]:

@@ -67,8 +67,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 }
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
-    # "group" is always refused. Clients may send it so that they get the real reason, not a permission error.
-    "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
+    "$actors": {"watch": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
     "$monitor": {"traffic": MEMBER, "failures": MEMBER},
@@ -76,7 +75,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
-    | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate", "activate"), ADMINISTRATOR)
+    | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate"), ADMINISTRATOR)
     | {"keys": CLIENT, "types": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
 }
 

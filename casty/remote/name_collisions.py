@@ -217,7 +217,9 @@ class CollisionGossip(MeshObserver):
             return known
         reported = _parse_report(self._reports.get(sender, NO_REPORT))
         if reported is None or sum(map(len, reported.get(qualname, ()))) > SENDER_NAMES_MAX:
-            raise _undecided(name, f"node {sender.node_id} runs Casty 0.5, or has too many name collisions")
+            raise _undecided(
+                name, f"node {sender.node_id} has not reported its name collisions, or has too many"
+            )
         return [*known, *reported.get(qualname, ())]
 
 

@@ -24,11 +24,6 @@ SWEEP_SIZE_MIN: Final = 64
 LAST_ANSWERS_SECONDS: Final = 0.5
 """How long shutdown waits to answer pending watches. Only an actor that refuses to stop takes this long."""
 
-GROUPS_REMOVED: Final = (
-    "Casty 0.6 replaced actor groups with distributed actors and jobs, so there are no groups"
-)
-"""The error for a Casty 0.5 node that asks for the members of a group. That node logs it as a warning."""
-
 type PollKey = tuple[str, object]
 """Identifies a long poll by the requesting node and the actor that it concerns."""
 
@@ -117,9 +112,6 @@ class ActorService(Service):
                 # Key by cell, so that watching a successor does not replace a watch that is about to fire.
                 cell = self._registry.find(address)
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
-            case {"op": "group"}:
-                # Raising would log a failure of this actor each time that the peer retries.
-                cast("MessageContext", ctx).fail(CastyError(GROUPS_REMOVED))
             case {"op": "hosting"}:
                 ctx.reply(self._hosting())
             case _:

@@ -140,8 +140,6 @@ class Peers(NamedTuple):
     """The fingerprint of the member's application version (CHECK-1)."""
     replaying: bool | None = None
     """True if the member's store has not caught up since it started or received a snapshot (REQUEST-11)."""
-    verified: int | None = None
-    """The log index up to which a member of Casty 0.5 can read the store. Ignored (CHECK-2)."""
     collisions: bytes | None = None
     """The encoded name collisions that the node knows (VALUE-11)."""
     serves_reads: bool | None = None

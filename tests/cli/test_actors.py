@@ -22,11 +22,11 @@ from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Ta
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.status import fetch_report, format_report
 from casty.cli.arguments import parse
-from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
+from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
 from casty.monitoring.values import value_lines, value_text
 from casty.replicated.admin.inspection import ITEMS_MAX
-from casty.replicated.server.admin_service import HANDLERS, AdminService
+from casty.replicated.server.admin_service import AdminService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack
 from casty.values.registry import TypeRegistry
@@ -223,18 +223,13 @@ async def test_stored_text_never_reaches_the_terminal(system: DistributedActorSy
             assert output.replace("\n", "").isprintable()
 
 
-async def test_list_without_a_type_counts_the_actors_of_each_type(
-    system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """[REPLICA-11] Built-in actors are left out, and a leader without the operation gets a clear error."""
+async def test_list_without_a_type_counts_the_actors_of_each_type(system: DistributedActorSystem) -> None:
+    """[REPLICA-11] Built-in actors are left out."""
     await tell(system, "event/a", Hold("ann"))
     await tell(system, "event/b", Hold("bob"))
     assert json.loads(await casty(system, "casty actors list --json")) == {"types": {"event": 2, "wallet": 1}}
     with pytest.raises(ValueError, match="--prefix needs an actor type"):
         await casty(system, "casty actors list --prefix a")
-    monkeypatch.delitem(HANDLERS, "types")
-    with pytest.raises(CastyError, match="name a type instead"):
-        await casty(system, "casty actors list")
 
 
 async def test_a_long_list_says_how_much_is_left_out(system: DistributedActorSystem) -> None:

@@ -94,7 +94,6 @@ def report_with(**archives: dict[str, Any] | None) -> Report:
         ({"n1": LEADER, "n2": FOLLOWER, "n3": FOLLOWER}, 0, "Archive: 3 s behind."),
         ({"n1": LEADER | {"age": 60.0}, "n2": FOLLOWER, "n3": FOLLOWER}, 1, "The archive is falling behind."),
         ({"n1": LEADER | {"chain": None}, "n2": FOLLOWER, "n3": FOLLOWER}, 0, "no complete chain after 3 s"),
-        ({"n1": LEADER | {"is_fork": True}, "n2": FOLLOWER, "n3": FOLLOWER}, 0, "a restore needs --chain"),
         (
             {"n1": REPLACED, "n2": FOLLOWER, "n3": FOLLOWER},
             1,
@@ -108,7 +107,6 @@ def report_with(**archives: dict[str, Any] | None) -> Report:
         "healthy",
         "slow",
         "first backup",
-        "fork of 0.5",
         "replaced",
         "failed probe",
         "followers lack it",

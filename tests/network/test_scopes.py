@@ -209,7 +209,7 @@ SKIPPED_FRAMES = """
 """
 ALLOWED_OPERATIONS = {("$replicas", "keys"), ("$replicas", "namesakes")}
 DENIED_OPERATIONS = {
-    "$actors": "watch group hosting",
+    "$actors": "watch hosting",
     "$cluster": "status change transfer snapshot chains",
     "$log": "read",
     "$monitor": "traffic failures",
@@ -217,7 +217,7 @@ DENIED_OPERATIONS = {
     "$raft": "status log digest snapshot",
     "$replicas": """
         show top outbox jobs cancel retry drop count delete set retry_all drop_all pause resume leases break
-        erase migrate activate reads types
+        erase migrate reads types
     """,
 }
 DENIED_ACTORS = {"$counter", "$echo", "$kv", "$sleep"}

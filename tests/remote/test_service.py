@@ -14,9 +14,8 @@ from casty import ActorFailedError, DistributedActorSystem
 from casty.remote.service import ActorService
 from casty.remote.watches import ACTOR
 from casty.testing import Probe
-from tests.cluster.harness import client, meshed, pair, until, within
+from tests.cluster.harness import client, meshed, pair, until
 from tests.network.inside import node_of
-from tests.support import logged, until_it_waits
 
 
 async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
@@ -50,26 +49,6 @@ async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
                 ActorFailedError, match=r"100 requests to \$actors are already pending on node a"
             ):
                 await b.ref(ACTOR, node="a").ask({"op": "watch", "actor": "p100", "node": "b"})
-
-
-async def test_request_for_a_group_is_refused_without_harm_to_the_connection(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """MSG-3: A request for an actor group, a removed feature, fails with ACTOR_FAILED and leaves the connection
-    open.
-
-    That code makes a caller running Casty 0.5 log the error and back off.
-    """
-    async with pair() as (a, b):
-        probe = await b.spawn(Probe[str], name="probe")
-        # This watch would report "unreachable" if the connection closed.
-        terminated = await until_it_waits(a.ref("probe", node="b").terminated())
-        request = {"op": "group", "group": "workers", "known": 0, "node": "a"}
-        with pytest.raises(ActorFailedError, match=r"replaced actor groups with distributed actors and jobs"):
-            await a.ref(ACTOR, node="b").ask(request)
-        await b.stop(probe)
-        assert (await within(terminated)).reason == "stopped"
-    assert logged(caplog) == []
 
 
 async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:

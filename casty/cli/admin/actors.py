@@ -16,10 +16,7 @@ from casty.cli.output import warn
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import (
     ActorNotFoundError,
-    CastyError,
     ChangeRefusedError,
-    NotPermittedError,
-    SerializationError,
 )
 from casty.monitoring.diagnosis import outbox_summary
 from casty.monitoring.formatting import counted, duration
@@ -114,13 +111,7 @@ def _print(answer: Message, lines: Callable[[Message], Iterator[Block]], argumen
 async def _list_types(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
     if arguments.prefix:
         raise ValueError("--prefix needs an actor type; run `casty actors list` without it to see the types")
-    try:
-        answer = await ask(system, {"op": "types"}, arguments.timeout)
-    except (SerializationError, NotPermittedError):  # how a leader refuses an operation that it does not know
-        raise CastyError(
-            "the leader does not list actor types, which needs Casty 0.6 and a certificate that is not "
-            "limited; name a type instead: casty actors list NAME"
-        ) from None
+    answer = await ask(system, {"op": "types"}, arguments.timeout)
     _print(answer, _type_lines, arguments)
 
 

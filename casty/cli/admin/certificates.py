@@ -186,7 +186,7 @@ def _revoke(inventory: Inventory, keys: dict[str, str], *, skip_prompt: bool) ->
     write_pem(trusted, revocation.add_revocations(trusted, keys))
     for key_hash, name in keys.items():
         yield f"{trusted}: {'revokes' if key_hash in new else 'already revokes'} the key of {name}"
-    yield f"Distribute {trusted} to all nodes and clients. Those that run Casty 0.5 ignore revocations"
+    yield f"Distribute {trusted} to all nodes and clients"
 
 
 def _check_not_revoked(path: Path, revoked: Collection[str]) -> None:

@@ -13,9 +13,6 @@ The file is memory-mapped. It starts with a header of 64-bit slots:
 
 A new record never overlaps the current one, and slot 0 changes only after the record is on the disk. A power
 failure therefore leaves one of the two intact.
-
-Casty 0.5 uses the same header, but keeps the size and CRC of its own checkpoint in slot 0. It discards a record
-that it does not understand, so a rollback leaves no outdated record behind.
 """
 
 from __future__ import annotations
@@ -46,7 +43,6 @@ _CRC_BYTES: Final = 4
 _BODY_BYTES_MAX: Final = 64 << 20
 
 _LAYOUT: Final = "record/1"
-_LAYOUT_OF_0_5: Final = "0.5/3"
 
 
 class CheckRecord(NamedTuple):
@@ -92,7 +88,7 @@ class CheckFile:
         self._path = directory / FILE
         try:
             self._map(0)
-            self.record = self._load_checkpoint_of_0_5() or self._load_record() or CheckRecord()
+            self.record = self._load_record() or CheckRecord()
         except OSError as error:
             logger.warning("cannot open the compatibility check's file, so results will not be kept: %s", error)
             self._path = None
@@ -138,23 +134,6 @@ class CheckFile:
         layout, *fields = cast("list[Any]", unpack(payload))
         return CheckRecord(*fields) if layout == _LAYOUT else None
 
-    def _load_checkpoint_of_0_5(self) -> CheckRecord | None:
-        """Return the file's contents as a `CheckRecord` if Casty 0.5 was the last to save it, or else None.
-
-        Only the storage id and the list of records that could not be decoded carry over.
-        """
-        size, checksum = divmod(self._header[_LOCATION], 1 << 32)
-        location = slice(0, size)
-        data = self._read(location)
-        if not data or crc32(data) != checksum:
-            return None
-        self._location = location
-        layout, *fields = cast("list[Any]", unpack(data))
-        if layout != _LAYOUT_OF_0_5:
-            return None
-        _, unreadable_keys = fields[-1]
-        return CheckRecord(storage_id=fields[0], unreadable=[crc32(key) for key in unreadable_keys])
-
     async def save(self, record: CheckRecord) -> None:
         """Durably replace the saved result of testing whether the application can decode the stored data.
 
@@ -194,7 +173,7 @@ class CheckFile:
         except OSError as error:
             _log_failure_to_save(error)
             return
-        # A checkpoint of Casty 0.5 lists keys, which must not outlive the erasure of their actors.
+        # The old record has checksums of keys, which should not outlive the erasure of their actors.
         body[previous] = bytes(previous.stop - previous.start)
 
     def set_running(self, marker: int) -> None:

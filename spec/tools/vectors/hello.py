@@ -153,14 +153,6 @@ HELLO = Group(
             code=1 << 62 | 7,
         ),
         peer_list(
-            "PEERS-VERIFIED",
-            "A report of a member that can read its whole store",
-            "CHECK-2",
-            clock=1_800_000_000_000,
-            code=1 << 62 | 7,
-            verified=1200,
-        ),
-        peer_list(
             "PEERS-REPLAYING",
             "A report of a member that is replaying its log",
             "PEER-21",

@@ -5,13 +5,11 @@ from __future__ import annotations
 import errno
 from itertools import pairwise
 from pathlib import Path
-from zlib import crc32
 
 import pytest
 
 from casty.base.disk import Disk
 from casty.replicated.upgrades.check_file import FILE, CheckFile, CheckRecord
-from casty.values.packing import pack
 
 
 def opened(directory: Path) -> CheckFile:
@@ -50,23 +48,6 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
                 assert opened(crashed).record in (old, new)
         (crashed / FILE).write_bytes(synced[-1])
         assert opened(crashed).record == new
-
-
-async def test_unreadable_keys_of_0_5_are_kept_only_as_checksums(tmp_path: Path) -> None:
-    """[ACTOR-96] The keys of unreadable records that Casty 0.5 listed in a `CheckFile` are loaded as checksums.
-
-    The next save removes the keys themselves from the file, because they may be personal data.
-    """
-    key = b"auser/ann@example.com"
-    checkpoint = pack(["0.5/3", b"storage", 7, [{}, {}, {}], b"revision", True, {}, [[], [key]]])
-    header = memoryview(bytearray(128)).cast("Q")
-    header[0] = len(checkpoint) << 32 | crc32(checkpoint)
-    (tmp_path / FILE).write_bytes(header.tobytes() + checkpoint)
-    file = opened(tmp_path)
-    assert file.record == CheckRecord(b"storage", unreadable=[crc32(key)])
-    await file.save(file.record._replace(passed=b"fingerprints"))
-    assert opened(tmp_path).record == file.record
-    assert key not in (tmp_path / FILE).read_bytes()
 
 
 @pytest.mark.parametrize("operation", ["map", "write_mapped"])

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from casty import DistributedActorSystem, ReplicatedContext, embedded
-from casty.cli.admin.repairs import ask
 from casty.replicated.store.state_machine import Writes
 from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.testing import Cluster
@@ -113,25 +112,11 @@ async def test_a_leader_that_has_not_passed_its_check_activates_nothing(
     monkeypatch.setattr(CompatibilityCheck, "write_hold", lambda self: None)
     await cluster.restart("n1")
     has_passed = False
-    answer = await ask(system, {"op": "activate", "format": 5}, 5.0)
-    assert answer["refusal"] == "the leader, n1, has not passed its compatibility check"
+    await system.ref("notes/1", Notes).ask("held")
     assert await formats_of(cluster) == {4}
     has_passed = True
     await system.ref("notes/1", Notes).ask("b")
     assert await formats_of(cluster) == {5}
-
-
-async def test_the_command_of_the_previous_release_gets_an_answer(cluster: Cluster) -> None:
-    """FORMAT-2: The leader grants a request to activate format 5, and refuses formats 4 and 6 with a reason.
-
-    `casty activate-format` of Casty 0.5 sends these requests.
-    """
-    system = await cluster.start(1, setup)
-    expected = {5: None, 4: "format 5 is already active", 6: "the leader does not support it"}
-    for number, refusal in expected.items():
-        answer = await ask(system, {"op": "activate", "format": number}, 5.0)
-        assert answer["refusal"] == refusal
-        assert await formats_of(cluster) == {5}
 
 
 async def test_an_embedded_directory_moves_to_format_5_by_itself(tmp_path: Path) -> None:
