@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None, spec: Path = SPEC) -> int:
 
     The status is 0 on success, 1 if `--check` finds a stale file, and 2 if a source file is invalid.
     """
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--check", action="store_true", help="write nothing; exit with 1 if a file is stale")
     check: bool = parser.parse_args(arguments).check
     update = _compare if check else _write

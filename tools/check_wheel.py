@@ -187,7 +187,7 @@ def check_library(python: Path, folder: Path) -> None:
     run(python, "-c", IMPORTS, cwd=folder)
     run(python.with_name("casty"), "--version", cwd=folder, prints=__version__)
     # This command imports rich before it finds that the file is missing.
-    run(python.with_name("casty"), "backup", "--verify", "missing", cwd=folder, status=78, prints="missing")
+    run(python.with_name("casty"), "backup", "verify", "missing", cwd=folder, status=78, prints="missing")
     check_missing_extra(python, folder)
     for name in ("node", "readme", "tutorial"):
         (folder / name).mkdir()

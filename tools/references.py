@@ -228,7 +228,7 @@ PAGES = (metrics, options, errors, commands)
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--check", action="store_true", help="fail if a page is out of date; write nothing")
     only_checks = parser.parse_args(arguments).check
     stale = 0

@@ -212,5 +212,5 @@ class Ownership:
             f"{problem}. If this is a test, a staging copy or a cluster that was replaced on purpose, do not "
             "take the archive over, because that stops production's backups: remove the `archive` option here. "
             "Only if this is production, stop any other cluster that uses the archive, and run: "
-            f"casty backup {shell_word(self._url)} --take-over {self.member}"
+            f"casty backup take-over {shell_word(self._url)} {self.member}"
         )

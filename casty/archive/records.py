@@ -240,7 +240,7 @@ def _record_name(number: int) -> str:
 
 def _lost_race() -> UnusableStorageError:
     return UnusableStorageError(
-        "another cluster has taken over the archive in the meantime; `casty backup --list` shows its owner"
+        "another cluster has taken over the archive in the meantime; `casty backup list` shows its owner"
     )
 
 

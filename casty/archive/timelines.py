@@ -20,7 +20,7 @@ _OWNER_ID: Final = re.compile(r"([0-9a-f]{32})(?:-([0-9a-f]{1,64})-([0-9a-f]{1,3
 
 
 class OwnerId(NamedTuple):
-    """Identifies a cluster, and optionally one member's data directory. It is the ID of `--take-over ID`."""
+    """Identifies a cluster, and optionally one member's data directory. `casty backup take-over` takes it."""
 
     cluster: str
     """The cluster id."""
@@ -67,7 +67,7 @@ class Timeline(NamedTuple):
     def checks_directories(self) -> bool:
         """Whether, under this owner, a member on a copied data directory is forbidden to write to the archive.
 
-        This is true unless the operator ran `casty backup --take-over` with only a cluster id.
+        This is true unless the operator ran `casty backup take-over` with only a cluster id.
         """
         return self.owner is None or bool(self.owner.storage) or self.restored_from is not None
 

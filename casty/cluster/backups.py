@@ -1,4 +1,4 @@
-"""Serves an up-to-date snapshot to `casty backup`, in chunks."""
+"""Serves an up-to-date snapshot to `casty backup create`, in chunks."""
 
 from __future__ import annotations
 

@@ -91,7 +91,7 @@ class Caller(NamedTuple):
     def missing_role(self, role: Role) -> str:
         """Return the part of an error message that explains which role is missing and how to get it."""
         has = f"the role {self.role}" if self.has_role else "no role"
-        how = f"make one with `casty certificates DIR --{role} NAME`, or with OU={role.unit}"
+        how = f"make one with `casty certificates issue DIR --{role} NAME`, or with OU={role.unit}"
         return f"needs the role {role}, and the certificate {self.name!r} has {has}: {how}"
 
 

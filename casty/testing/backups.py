@@ -48,12 +48,12 @@ def check_backup(
     than memory. Exceptions from `setup` propagate.
 
     Args:
-        file: Path of a file written by ``casty backup``, or the directory or URL of an archive. An archive's
+        file: Path of a file from ``casty backup create``, or the directory or URL of an archive. An archive's
             backup and log are merged in the temporary directory, which needs room for twice the store.
         setup: Function that declares the application's actor types on the system it is given. It may be
             async, and runs in virtual time.
         until: Check the archive's state at this time, which needs a time zone, instead of its latest state.
-        chain: The history or chain to check if the archive has several, as ``casty backup --list`` shows it.
+        chain: The history or chain to check if the archive has several, as ``casty backup list`` shows it.
         skip_entries: The log entries that the archived cluster skipped.
 
     Returns:

@@ -1,6 +1,6 @@
 """Tests that only the cluster which owns a backup archive may write to it.
 
-They cover changing the owner with `--take-over`, copied data directories, two clusters that write at once, and
+They cover changing the owner with `take-over`, copied data directories, two clusters that write at once, and
 the diverged histories that Casty 0.5 left in archives.
 """
 
@@ -53,14 +53,14 @@ def take_over(bucket: Bucket, owner: OwnerId) -> None:
 
 
 def follow_advice(bucket: Bucket, error: str | None) -> None:
-    """Make the owner that an error's `--take-over` command names the owner of the archive.
+    """Make the owner that an error's `take-over` command names the owner of the archive.
 
     Assert that the error warns against doing so by mistake before it gives the command.
     """
     assert error is not None
-    warning, _, owner = error.partition(" --take-over ")
+    warning, _, arguments = error.partition("casty backup take-over ")
     assert "do not take the archive over" in warning
-    take_over(bucket, OwnerId.parse(owner))
+    take_over(bucket, OwnerId.parse(arguments.split()[-1]))
 
 
 def add_foreign_segment(bucket: Bucket, chain: Chain) -> None:
@@ -87,7 +87,7 @@ async def test_replaced_owner_serves_without_archiving_until_it_takes_the_archiv
 ) -> None:
     """[ACTOR-125] [ACTOR-126] A cluster whose archive was taken over accepts writes, but archives none.
 
-    Its status recommends a `--take-over` command, after which those writes are archived.
+    Its status recommends a `take-over` command, after which those writes are archived.
     """
     system = await cluster.start(3, setup_notes, archive=URL)
     await asyncio.sleep(2)
@@ -136,7 +136,7 @@ async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timel
 async def test_divergence_stops_the_leader_until_a_take_over(
     cluster: Cluster, bucket: FaultyBucket, evidence: str
 ) -> None:
-    """[ACTOR-126] A leader that finds a clone's data in its archive stops archiving until `--take-over`.
+    """[ACTOR-126] A leader that finds a clone's data in its archive stops archiving until `take-over`.
 
     It records this conflict in the bucket, even if the first attempts fail and its log is compacted meanwhile.
     A restart does not make it resume.
@@ -178,7 +178,7 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
 ) -> None:
     """[ACTOR-126] [ACTOR-127] If an archive's owner is unclear, the leader reports an error.
 
-    It keeps archiving, and deletes nothing. After the operator runs `--take-over`, the error clears within
+    It keeps archiving, and deletes nothing. After the operator runs `take-over`, the error clears within
     seconds, even in an idle cluster.
     """
     system = await cluster.start(1, setup_notes, archive=URL)
@@ -236,7 +236,7 @@ async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
 async def test_copy_of_a_directory_writes_only_after_a_take_over(
     keeps_inodes: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-124] [ACTOR-126] A node on a copied data directory archives nothing until `--take-over` is run.
+    """[ACTOR-124] [ACTOR-126] A node on a copied data directory archives nothing until `take-over` is run.
 
     A directory that was only renamed keeps archiving, even if its node runs for just one write.
     """
@@ -272,7 +272,7 @@ async def test_copy_of_a_directory_writes_only_after_a_take_over(
 @pytest.mark.extended
 @pytest.mark.real_time
 async def test_take_over_by_cluster_id_allows_inode_numbers_to_change(tmp_path: Path) -> None:
-    """[ACTOR-126] If `--take-over` names only a cluster and no data directory, copies of it may archive too.
+    """[ACTOR-126] If `take-over` names only a cluster and no data directory, copies of it may archive too.
 
     The test runs a node on three successive copies of the directory, whose files have new inode numbers.
     """

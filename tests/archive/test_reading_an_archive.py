@@ -125,7 +125,7 @@ def test_export_and_check_backup_refuse_what_a_restore_refuses(
 def test_command_in_the_error_gives_the_archive_to_a_rebuilt_cluster(origin: str, tmp_path: Path) -> None:
     """[ACTOR-128] A cluster rebuilt by `casty recover` or from a file refuses to start on the old archive.
 
-    Its error contains a `casty backup --take-over` command. After that command, the cluster starts and archives
+    Its error contains a `casty backup take-over` command. After that command, the cluster starts and archives
     again.
     """
     archive = tmp_path / "the archive"
@@ -144,13 +144,13 @@ def test_command_in_the_error_gives_the_archive_to_a_rebuilt_cluster(origin: str
         file = tmp_path / "backup.casty"
         file.write_bytes(gzip.decompress(min(archive.glob("*/backup.casty.gz")).read_bytes()))
         assert main(["restore", str(file), str(data), "--node-id", "n1"]) == 0
-    with pytest.raises(casty.UnusableStorageError, match=r"casty backup .* --take-over") as refusal:
+    with pytest.raises(casty.UnusableStorageError, match=r"casty backup take-over .*") as refusal:
         asyncio.run(order("refused"))
     _, _, arguments = str(refusal.value).rpartition("casty backup ")
     assert main(["backup", *shlex.split(arguments)]) == 0
     asyncio.run(order("after"))
 
-    assert main(["backup", "--verify", str(archive)]) == 0
+    assert main(["backup", "verify", str(archive)]) == 0
     assert main(["export", str(archive), str(tmp_path / "db")]) == 0
     with closing(sqlite3.connect(tmp_path / "db")) as database:
         assert ("after",) in database.execute('SELECT _key FROM "order"').fetchall()
@@ -176,7 +176,7 @@ def assert_every_reader_refuses(history: History, problem: str, capsys: pytest.C
     archive = str(history.archive)
     output = history.archive.parent / "output"
     for command in (
-        ["backup", "--verify", archive],
+        ["backup", "verify", archive],
         ["export", archive, str(output)],
         ["restore", archive, str(output), "--node-id", "n1"],
     ):
@@ -205,7 +205,7 @@ def test_forged_store_is_refused_in_little_memory(
     """[REPLICA-5] Verify, export, restore and `check_backup` refuse a backup with malformed keys or values.
 
     They use little memory to do so. The backup's checksums are valid, and the damage is too far into the file
-    for `casty backup --list` to find it.
+    for `casty backup list` to find it.
     """
     monkeypatch.setattr(
         Store, "snapshot", lambda store: iter([store.head(), pack(b"~"), pack(bytes(999)), tail])
@@ -230,7 +230,7 @@ def test_large_compressible_item_is_verified_and_restored_in_little_memory(large
     history.change(2)
     history.write_chain(1, 2, [3], callback=b"\x91\x90")
     with little_memory():
-        assert main(["backup", "--verify", str(history.archive)]) == 0
+        assert main(["backup", "verify", str(history.archive)]) == 0
         assert restore_command(history) == 0
     with backup_file.open_archive(Folder(history.archive), Target()) as (backup, _):
         is_complete = dict(backup.data.with_prefix(b"~")) == history.items_at(3)

@@ -320,11 +320,11 @@ def test_a_target_outside_the_archive_is_refused_with_what_there_is(
 ) -> None:
     """[ACTOR-128] A restore to a point that the archive does not cover is refused.
 
-    The error shows what it does cover, in the table that `casty backup --list` prints.
+    The error shows what it does cover, in the table that `casty backup list` prints.
     """
     history.write_chain(2500, 2, [5, 8])
     history.write_chain(12_500, 12, [20])
-    assert main(["backup", "--list", str(history.archive)]) == 0
+    assert main(["backup", "list", str(history.archive)]) == 0
     table = capsys.readouterr().out
     assert table.splitlines()[2:] == [
         "  00000002  2027-01-15T08:00:02.500Z  2027-01-15T08:00:07.999Z  2 to 8",
@@ -354,7 +354,7 @@ def test_a_bad_segment_stops_only_the_restores_that_need_it(
         return
     assert f"{file.name}: {harm}" in error
     assert f"can be restored up to --until-index {first - 1} " in refusal(history, capsys)
-    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert main(["backup", "verify", str(history.archive)]) == 78
     assert f"{file.name}: {harm}" in capsys.readouterr().err
 
 
@@ -370,7 +370,7 @@ def test_an_older_chain_does_not_silently_replace_a_bad_backup(
     assert "Use --until-index 12 " in error
     assert f"{chains.BACKUP}: {harm}" in refusal(history, capsys, *until(15_000))
     assert restored(history, "--until-index", "12")[0] == history.items_at(12)
-    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert main(["backup", "verify", str(history.archive)]) == 78
 
 
 @pytest.mark.parametrize("replacement", ["a symbolic link", "a named pipe"])
@@ -393,9 +393,9 @@ def test_links_and_pipes_are_reported_as_damage(
     else:
         os.mkfifo(path)
     problem = f"{path.name}: damaged: it is {replacement}"
-    assert main(["backup", "--list", str(history.archive)]) == 0
+    assert main(["backup", "list", str(history.archive)]) == 0
     assert problem in capsys.readouterr().out
-    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert main(["backup", "verify", str(history.archive)]) == 78
     assert problem in capsys.readouterr().err
     refusal(history, capsys, "--until-index", "20")
     assert restored(history, "--until-index", "9")[0] == history.items_at(9)
@@ -438,7 +438,7 @@ def test_backup_of_another_chain_is_refused(
     other.entries = history.entries
     shutil.copy(other.write_chain(0, base, [], callback) / chains.BACKUP, history.write_chain(10_500, 10, []))
     assert problem in refusal(history, capsys)
-    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert main(["backup", "verify", str(history.archive)]) == 78
     assert problem in capsys.readouterr().err
 
 
@@ -485,9 +485,9 @@ def test_damage_at_the_end_of_a_large_backup_is_found(
     """
     history = History(tmp_path / "archive")
     flip_a_bit(history.write_chain(0, 1, [], Random(0).randbytes(3 << 20)) / chains.BACKUP, -1000)
-    assert main(["backup", "--list", str(history.archive)]) == 0
+    assert main(["backup", "list", str(history.archive)]) == 0
     assert f"{chains.BACKUP}: damaged" in refusal(history, capsys)
-    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert main(["backup", "verify", str(history.archive)]) == 78
 
 
 def test_an_unfinished_upload_does_no_harm(history: History, capsys: pytest.CaptureFixture[str]) -> None:
@@ -495,7 +495,7 @@ def test_an_unfinished_upload_does_no_harm(history: History, capsys: pytest.Capt
     (history.write_chain(10_500, 10, [20]) / chains.BACKUP).unlink()
     assert restored(history)[0] == history.items_at(20)
     assert restored(history, *until(15_000))[0] == history.items_at(15)
-    assert main(["backup", "--verify", str(history.archive)]) == 0
+    assert main(["backup", "verify", str(history.archive)]) == 0
     assert "The archive is intact: read 1 chain in full." in capsys.readouterr().out
 
 

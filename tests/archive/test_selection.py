@@ -39,8 +39,8 @@ def first(tmp_path: Path) -> History:
     return history
 
 
-def backup(history: History, *options: str) -> int:
-    return main(["backup", str(history.archive), *options])
+def backup(history: History, verb: str, *options: str) -> int:
+    return main(["backup", verb, str(history.archive), *options])
 
 
 def take_over_by_restore(history: History, index: int) -> None:
@@ -65,7 +65,7 @@ def test_restore_follows_the_owner_of_the_requested_time(
     assert restored(first, "--until-index", "4")[0] == first.items_at(4)
     assert restored(first, "--chain", FIRST)[0] == first.items_at(20)
     refusal(first, capsys, *until(25_000))
-    assert backup(first, "--verify") == 0
+    assert backup(first, "verify") == 0
     assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("Timeline")] == [
         "Timeline 0, earlier owner",
         f"Timeline 1, current owner {SECOND}, restored from chain 00000002 at entry 9",
@@ -83,7 +83,7 @@ def test_restore_point_stands_in_until_the_new_owner_has_a_chain(
     take_over_by_restore(first, 9)
     assert restored(first)[0] == first.items_at(9)
     assert restored(first, *until(15_500))[0] == first.items_at(15)
-    assert backup(first, "--verify") == 0
+    assert backup(first, "verify") == 0
     assert "(no chain yet)" in capsys.readouterr().out
 
     second = history_of(first.archive, 2, range(30, 40))
@@ -112,42 +112,42 @@ def test_ambiguous_archive_refuses_until_it_is_taken_over(
 
     for options in ([], until(5000), ["--until-index", "4"], ["--chain", "0000000"]):
         assert "The newest may be a copy's." in refusal(first, capsys, *options)
-    assert backup(first, "--list") == 0
+    assert backup(first, "list") == 0
     assert "need --chain, because" in capsys.readouterr().out
-    assert backup(first, "--verify") == 78
+    assert backup(first, "verify") == 78
     assert "a restore would refuse" in capsys.readouterr().err
-    assert backup(first, "--verify", "--chain", "00000002") == 0
+    assert backup(first, "verify", "--chain", "00000002") == 0
     assert restored(first, "--chain", "00000002")[0] == first.items_at(20)
     assert restored(first, "--chain", "00000005")[0] == other.items_at(31)
 
-    assert backup(first, "--take-over", f"{FIRST}-{DIRECTORY}") == 0
+    assert backup(first, "take-over", f"{FIRST}-{DIRECTORY}") == 0
     assert "has no chain in the archive" in refusal(first, capsys)
-    assert backup(first, "--verify") == 78
+    assert backup(first, "verify") == 78
     first.write_chain(70_000, 20, [])
     assert restored(first)[0] == first.items_at(20)
-    assert backup(first, "--verify") == 0
+    assert backup(first, "verify") == 0
     assert "--chain" in refusal(first, capsys, *until(35_000))
 
 
 def test_repeated_take_over_begins_one_timeline_unless_it_repairs_something(first: History) -> None:
     records = OwnerRecords(Folder(first.archive))
     for _ in range(2):
-        assert backup(first, "--take-over", f"{FIRST}-{DIRECTORY}") == 0
+        assert backup(first, "take-over", f"{FIRST}-{DIRECTORY}") == 0
     current = records.list_archive().current
     assert (current.number, str(current.owner)) == (1, f"{FIRST}-{DIRECTORY}")
     records.mark_conflict(current, OwnerId(FIRST))
-    assert backup(first, "--take-over", f"{FIRST}-{DIRECTORY}") == 0
+    assert backup(first, "take-over", f"{FIRST}-{DIRECTORY}") == 0
     assert records.list_archive().current.number == 2
 
 
 def test_mistyped_take_over_changes_nothing(first: History, capsys: pytest.CaptureFixture[str]) -> None:
     (chain,) = first.archive.iterdir()
     for owner in ("", "n1", FIRST[:-1]):
-        assert backup(first, "--take-over", owner) == 64
+        assert backup(first, "take-over", owner) == 64
     for location in (chain, chain / chains.START_MARKER):
-        assert main(["backup", str(location), "--take-over", FIRST]) == 64
+        assert main(["backup", "take-over", str(location), FIRST]) == 64
     shutil.rmtree(chain)
-    assert backup(first, "--take-over", FIRST) == 78
+    assert backup(first, "take-over", FIRST) == 78
     assert "the archive is empty" in capsys.readouterr().err
     assert not list(first.archive.iterdir())
 
@@ -156,16 +156,16 @@ def test_mistyped_take_over_changes_nothing(first: History, capsys: pytest.Captu
 def test_list_names_the_chain_that_holds_what_the_new_owner_lacks(
     index: int, is_kept: bool, first: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-127] `casty backup --list` names a former owner's backup with data that the new owner lacks.
+    """[ACTOR-127] `casty backup list` names a former owner's backup with data that the new owner lacks.
 
     Such a backup is kept until it is deleted by hand. It is named only if the new owner was restored from
     before the end of its log, and has a backup of its own.
     """
     (chain,) = first.archive.iterdir()
     take_over_by_restore(first, index)
-    assert backup(first, "--list") == 0
+    assert backup(first, "list") == 0
     assert "no longer need" not in capsys.readouterr().out  # it is still the only backup
     history_of(first.archive, 2, range(30, 40)).write_chain(33_500, 5, [11])
-    assert backup(first, "--list") == 0
+    assert backup(first, "list") == 0
     _, _, kept = capsys.readouterr().out.partition("no longer need:")
     assert kept.split() == ([chain.name] if is_kept else [])

@@ -52,7 +52,7 @@ async def test_lost_disk_is_refused_with_a_command_that_restores_it(
     assert not directory.exists()
     warning, _, arguments = str(refusal.value).partition(": casty ")
     assert "staging copy" in warning
-    assert "--take-over" not in warning
+    assert "take-over" not in warning
     assert main(shlex.split(arguments)) == 0
     assert await add_note(directory) == 2
 
@@ -102,7 +102,7 @@ async def test_restored_copy_refuses_only_its_first_start_on_the_archive(
     stored = dict(bucket.objects)
     restore(tmp_path / "copy")
     for _ in range(2):
-        with pytest.raises(casty.UnusableStorageError, match=r"staging copy.* casty backup .* --take-over "):
+        with pytest.raises(casty.UnusableStorageError, match=r"staging copy.* casty backup take-over .* "):
             await add_note(tmp_path / "copy")
     assert bucket.objects == stored
     assert await add_note(tmp_path / "copy", archive=None) == 2

@@ -150,7 +150,7 @@ class Machines:
     async def run(self, machine: str, line: str, expected: str) -> str:
         """Run a command line on a machine, and return its output with the page's addresses and paths."""
         names = self._names | {name: str(self._folder / machine / name) for name in ("data.old", "data")}
-        if line.endswith(f"--take-over {OWNER_ID}"):
+        if line.startswith("casty backup take-over "):
             names[OWNER_ID] = await self._id_from_refusal(names["data"])
         words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
@@ -179,7 +179,7 @@ class Machines:
 
     async def _id_from_refusal(self, directory: str) -> str:
         """Start a restored node on the old cluster's archive, and return the id that its refusal names."""
-        with pytest.raises(UnusableStorageError, match="--take-over") as refusal:
+        with pytest.raises(UnusableStorageError, match="casty backup take-over") as refusal:
             async with embedded(directory, lambda system: None, archive=self._names[ARCHIVE]):
                 pass
         return str(refusal.value).split()[-1]

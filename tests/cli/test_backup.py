@@ -209,7 +209,7 @@ def store_with(keys: dict[bytes, bytes | None]) -> Iterator[bytes] | None:
 def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     keys = [b"acart/1", b"acart/2", b"astock", b"a$lease/reports", b"s1", b"s2"]
     backup_of(tmp_path / "backup", store_with(dict.fromkeys(keys, b"")), bytes(2048))
-    assert main(["backup", "--verify", str(tmp_path / "backup")]) == 0
+    assert main(["backup", "verify", str(tmp_path / "backup")]) == 0
     first, _, *rest = capsys.readouterr().out.splitlines()
     assert first == "backup is intact: the state after entry 7"
     assert rest == [
@@ -240,7 +240,7 @@ def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureF
         *((backup_of(path, store), "but the content is invalid") for store in invalid),
     ]:
         path.write_bytes(content)
-        assert main(["backup", "--verify", str(path)]) == 78
+        assert main(["backup", "verify", str(path)]) == 78
         out, err = capsys.readouterr()
         assert not out
         assert text in err

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
 
+from casty.base.shell import shell_word
 from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_USAGE
+from casty.cli.main import main
 from casty.cli.node.settings import FILE_KEYS, Settings, Sources
 from casty.cli.node.unknown_settings import CRITICAL, intended_setting
 from conformance.harness.node.contract import Launch
@@ -151,6 +154,12 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
     [
         ("staus", "casty: unknown command 'staus'; did you mean 'status'?"),
         ("certs", "casty: unknown command 'certs'; did you mean 'certificates'?"),
+        ("node --insec", "casty node: unknown option '--insec'; did you mean '--insecure'?"),
+        ("backup verfy file", "casty backup: unknown command 'verfy'; did you mean 'verify'?"),
+        (
+            "certificates revok --client a",
+            "casty certificates: unknown command 'revok'; did you mean 'revoke'?",
+        ),
         ("fly", "casty: unknown command 'fly'; see `casty --help`"),
         ("--verison", "casty: unknown option '--verison'; did you mean '--version'?"),
         ("actors lsit", "casty actors: unknown command 'lsit'; did you mean 'list'?"),
@@ -168,3 +177,41 @@ def test_a_misspelled_command_line_gets_a_suggestion(
     with pytest.raises(SystemExit) as ended:
         parse(line.split())
     assert (ended.value.code, capsys.readouterr().err) == (EXIT_USAGE, f"{error}\n")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("backup --seeds=a:1 'my file;'", ["create 'my file;' --seeds a:1"]),
+        ("backup file --ver --seeds a:1", ["verify file"]),
+        ("backup --list dir --chain 2", ["list dir --chain 2"]),
+        ("backup s3://b/p", ["list s3://b/p"]),
+        ("backup --take-over ID dir", ["take-over dir ID"]),
+        ("certificates tls", ["issue tls"]),
+        ("certificates --days 7 tls --member a b", ["issue tls --member a b --days 7"]),
+        ("certificates tls --drop-old-authorities", ["drop-old-authorities tls"]),
+        (
+            "certificates tls --client c --new-authority --revoke a b --yes",
+            ["revoke tls a b --yes", "new-authority tls", "issue tls --client c"],
+        ),
+    ],
+)
+def test_a_command_without_its_verb_only_prints_the_new_form(
+    old: str,
+    new: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    words = shlex.split(old)
+    with pytest.raises(SystemExit) as ended:
+        main(words)
+    assert ended.value.code == EXIT_USAGE
+    assert not list(tmp_path.iterdir())
+
+    advised = capsys.readouterr().err.splitlines()[-1].strip().split(" && ")
+    for line, expected in zip(advised, new, strict=True):
+        arguments = [words[0], *shlex.split(expected)]
+        assert line == " ".join(map(shell_word, ["casty", *arguments]))
+        parse(arguments)

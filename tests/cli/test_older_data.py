@@ -49,7 +49,7 @@ def old(tmp_path: Path) -> Iterator[Path]:
         "node --persistence-dir {}/data --node-id n1",
         "recover {}/data --new-cluster --yes",
         "restore {}/backup {}/new --node-id n1",
-        "backup --verify {}/backup",
+        "backup verify {}/backup",
     ],
 )
 def test_commands_refuse_data_from_casty_0_2(
@@ -73,6 +73,6 @@ async def test_a_new_backup_does_not_replace_the_old_one(old: Path, tmp_path: Pa
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         await casty_until(0, "status", n1.listen)
-        done = await casty("backup", str(old / "backup"), "--seeds", n1.listen)
+        done = await casty("backup", "create", str(old / "backup"), "--seeds", n1.listen)
     assert done.status == EXIT_USAGE
     assert WORDS in done.err

@@ -41,10 +41,10 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
             (("members", "add", "n 1"), 64, "a node id must be 1 to 64"),
             (("transfer-leadership", "n9"), 1, "n9 is not a member"),
             (("transfer-leadership", "--timeout", "-1"), 64, "timeout"),
-            (("backup", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
+            (("backup", "create", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
             # The same check protects /dev/null.
-            (("backup", str(tmp_path / "pipe")), 64, "expected a new file"),
-            (("backup", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
+            (("backup", "create", str(tmp_path / "pipe")), 64, "expected a new file"),
+            (("backup", "create", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
             (("members", "add", "--learner", "n1"), 1, "n1 is a voter"),
             (("members", "add", "n1", "--cluster", "other"), 69, "belongs to cluster 'other'"),
         ):
@@ -115,7 +115,11 @@ async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
         )
         assert f"has a leader, and is at entry 1: x1 ({x1.listen})" in done.out
         assert json.loads((await casty("status", "--json", *seeds)).out)["leader"] is None
-        for command in (("backup", str(tmp_path / "file")), ("members", "add", "x1"), ("transfer-leadership",)):
+        for command in (
+            ("backup", "create", str(tmp_path / "file")),
+            ("members", "add", "x1"),
+            ("transfer-leadership",),
+        ):
             done = await casty(*command, *seeds)
             assert (done.status, "nothing was done. The nodes belong to 2" in done.err) == (1, True)
         assert not (tmp_path / "file").exists()
@@ -183,7 +187,7 @@ async def test_a_restored_cluster_has_the_state_of_the_backup(tmp_path: Path) ->
         await n1.ready()
         assert (await _asked(n1, op="put", key="a", value=42))["ok"]
         for _ in range(2):  # The second backup replaces the first.
-            assert (await casty("backup", file, "--seeds", n1.listen)).status == 0
+            assert (await casty("backup", "create", file, "--seeds", n1.listen)).status == 0
     assert (await casty("restore", file, str(place / "m1"), "--node-id", "m1")).status == 0
     async with node(place, *ALONE, node_id="m1") as m1:
         await m1.ready()

@@ -1,4 +1,4 @@
-"""`casty backup` saves all that is committed, or nothing: full nodes in virtual time."""
+"""`casty backup create` saves all that is committed, or nothing: full nodes in virtual time."""
 
 from __future__ import annotations
 

@@ -118,7 +118,7 @@ async def test_worker_waits_for_the_cluster_and_ends_its_attempt_on_a_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker uses TLS, takes its seeds from the environment, and takes its options from its module."""
-    assert main(["certificates", str(tmp_path), "--member", "n1", "--worker", "printer"]) == 0
+    assert main(["certificates", "issue", str(tmp_path), "--member", "n1", "--worker", "printer"]) == 0
     port = free_port()
     monkeypatch.setenv("CASTY_SEEDS", seed := f"127.0.0.1:{port}")
     monkeypatch.setenv("CASTY_TLS_CA", ca := str(tmp_path / "ca.pem"))
@@ -170,8 +170,8 @@ async def test_worker_exits_on_sigint_despite_a_hung_handler_and_on_cluster_mism
 
 @pytest.mark.extended
 async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert main(["certificates", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
-    assert main(["certificates", str(tmp_path), "--worker", "other", "--only", "job:Other"]) == 0
+    assert main(["certificates", "issue", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
+    assert main(["certificates", "issue", str(tmp_path), "--worker", "other", "--only", "job:Other"]) == 0
     monkeypatch.setattr("casty.cli.node.signals.NUMBERS", ())  # the command runs in a thread
     monkeypatch.setattr(sys, "path", sys.path.copy())
     seeds = "--seeds 127.0.0.1:1"

@@ -240,7 +240,9 @@ def write(api: Api, version: str, folder: Path) -> Path:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Check the public API for unlisted breaking changes.")
+    parser = argparse.ArgumentParser(
+        description="Check the public API for unlisted breaking changes.", allow_abbrev=False
+    )
     parser.add_argument("--write", action="store_true", help="if there are none, record this version's API")
     arguments = parser.parse_args()
     problems = check(PUBLIC, casty.__version__, SNAPSHOTS, CHANGELOG.read_text(encoding="utf-8"))

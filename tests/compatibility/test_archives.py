@@ -107,7 +107,7 @@ def setup(system: DistributedActorSystem) -> list[str]:
 def test_every_chain_is_listed_under_its_history(
     release: Release, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["backup", "--list", str(archive)]) == 0
+    assert main(["backup", "list", str(archive)]) == 0
     output = capsys.readouterr().out
     forks = 1 if release == FORKING_RELEASE else 0
     assert output.count("History ") == 1 + forks
@@ -126,10 +126,10 @@ def test_verification_passes_until_a_part_is_lost(
     if release == FORKING_RELEASE:
         counts["fork"] = "1 chain"
     for lineage, count in counts.items():
-        assert main(["backup", "--verify", str(archive), "--chain", lineage]) == 0
+        assert main(["backup", "verify", str(archive), "--chain", lineage]) == 0
         assert f"read {count} in full" in capsys.readouterr().out
     min(archive.glob("*-main-*/log-*")).unlink()
-    assert main(["backup", "--verify", str(archive), "--chain", "main"]) == 78
+    assert main(["backup", "verify", str(archive), "--chain", "main"]) == 78
 
 
 @pytest.mark.parametrize("release", [FORKING_RELEASE], ids=str)
@@ -138,7 +138,7 @@ def test_a_restore_does_not_guess_between_the_lineages(
 ) -> None:
     assert main(["restore", str(archive), str(tmp_path / "data"), "--node-id", "n1"]) != 0
     assert "--chain" in capsys.readouterr().err
-    assert main(["backup", "--verify", str(archive)]) == 78
+    assert main(["backup", "verify", str(archive)]) == 78
     assert "a restore would refuse" in capsys.readouterr().err
 
 

@@ -116,7 +116,7 @@ def report_attempt(job: Charge | Ship, ctx: casty.JobContext) -> str:
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_the_offline_tools_accept_the_backup(release: Release, tmp_path: Path) -> None:
-    assert main(["backup", "--verify", str(release.backup)]) == 0
+    assert main(["backup", "verify", str(release.backup)]) == 0
     assert main(["restore", str(release.backup), str(tmp_path / "data"), "--node-id", "new"]) == 0
     assert all(check_backup(release.backup, partial(declare, release, product=SharedBarcodeProduct)).values())
 

@@ -113,7 +113,7 @@ async def main() -> None:
     async with system.lease("printer", duration=30) as lease:
         await system.ref("cart/token").ask(str(lease.token))
         await cluster.run_on("n1", save_directory)
-        await cli(system, "backup", str(CURRENT.backup))
+        await cli(system, "backup", "create", str(CURRENT.backup))
     await save_job_ids(system)
 
 

@@ -65,13 +65,13 @@ def write_certificates() -> None:
     The private keys are left out.
     """
     commands = [
-        ["--worker", "mailer", "--only", "cart", "job:Charge"],
-        ["--client", "stolen"],
-        ["--revoke", "stolen"],
+        ["issue", "--worker", "mailer", "--only", "cart", "job:Charge"],
+        ["issue", "--client", "stolen"],
+        ["revoke", "stolen"],
     ]
     with TemporaryDirectory() as directory:
-        for options in commands:
-            status = main(["certificates", directory, *options])
-            assert status == 0, f"`casty certificates` failed with the options {options}"
+        for verb, *options in commands:
+            status = main(["certificates", verb, directory, *options])
+            assert status == 0, f"`casty certificates {verb}` failed with the options {options}"
         files = {name: Path(directory, name).read_bytes() for name in ("ca.pem", "mailer.pem", "stolen.pem")}
     write_zip(CURRENT.certificates, files)

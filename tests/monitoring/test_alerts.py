@@ -39,7 +39,7 @@ def test_untrusted_text_reaches_the_command_unchanged(text: str) -> None:
 @pytest.mark.processes
 async def test_the_commands_on_the_page_reach_a_named_cluster_over_tls(tmp_path: Path) -> None:
     folder = tmp_path / "n1's files"
-    assert main(["certificates", str(folder), "--member", "n1"]) == 0
+    assert main(["certificates", "issue", str(folder), "--member", "n1"]) == 0
     tls = TLS(folder / "n1.pem", folder / "n1.key", folder / "ca.pem", check_node_id=True)
     async with cluster(1, tls=tls) as (system,):
         shop.setup(system)

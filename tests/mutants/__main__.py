@@ -123,7 +123,9 @@ def _blamed(outcome: Outcome) -> list[str]:
 @program
 def main() -> int:
     """Run the command line and return the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
     parser.add_argument("--only", default="*", help="run only the mutants whose name matches this glob")
     parser.add_argument("--tutorial", action="store_true", help="mutate the tutorial's node, not the library")
     parser.add_argument("--benign", action="store_true")

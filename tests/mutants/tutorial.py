@@ -39,7 +39,7 @@ def write_node(folder: Path, mutant: Mutant | None = None) -> Path:
 def main() -> int:
     """Run the command line and return the exit status."""
     mutants = {mutant.name: mutant for mutant in load(TUTORIAL)}
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("directory", type=Path, help="an existing directory")
     parser.add_argument("mutant", nargs="?", choices=mutants)
     options = parser.parse_args()

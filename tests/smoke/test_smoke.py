@@ -204,7 +204,7 @@ def test_server_accepts_a_tls_client_and_keeps_its_port(
 
     Both differ on Windows, where the default loop is not the selector loop and SO_REUSEADDR shares ports.
     """
-    run_casty("certificates tls --member n1 --client app --host 127.0.0.1")
+    run_casty("certificates issue tls --member n1 --client app --host 127.0.0.1")
     server_tls = casty.TLS(cert="tls/n1.pem", key="tls/n1.key", ca="tls/ca.pem")
     client_tls = casty.TLS(cert="tls/app.pem", key="tls/app.key", ca="tls/ca.pem")
 

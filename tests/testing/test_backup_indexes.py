@@ -1,4 +1,4 @@
-"""Tests of how `check_backup` and `casty backup --verify` check the secondary indexes in a backup."""
+"""Tests of how `check_backup` and `casty backup verify` check the secondary indexes in a backup."""
 
 from __future__ import annotations
 

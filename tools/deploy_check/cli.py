@@ -24,7 +24,9 @@ CHECKS: Final = {
 @program
 def main() -> int:
     """Run the selected checks. At the first failure, keep its logs and return exit status 1."""
-    parser = argparse.ArgumentParser(prog="tools/dev deploy-check", description="Checks casty/docs/deploy.")
+    parser = argparse.ArgumentParser(
+        prog="tools/dev deploy-check", description="Checks casty/docs/deploy.", allow_abbrev=False
+    )
     parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (default: all)")
     parser.add_argument("--write", action="store_true", help="only regenerate the alerts page")
     arguments = parser.parse_args()

@@ -54,7 +54,7 @@ class Cluster:
     def certify(self, name: str, role: str) -> None:
         """Issue or replace the certificate for `name`."""
         folder = self.nodes.folder / "tls"
-        run(sys.executable, "-m", "casty", "certificates", folder, f"--{role}={name}")
+        run(sys.executable, "-m", "casty", "certificates", "issue", folder, f"--{role}={name}")
 
     async def start(self, name: str) -> None:
         directory = str(self.nodes.folder / f"disk-{name}" / "data")
@@ -166,7 +166,7 @@ async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
 async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
     """Give the running node n2 a certificate that is about to expire, and renew it on exit."""
     with patch("casty.cli.admin.certificates.BACKDATE", timedelta(days=30)):  # so that it is near expiry
-        main(["certificates", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
+        main(["certificates", "issue", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
     yield
     cluster.certify("n2", "member")
 

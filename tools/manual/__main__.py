@@ -17,7 +17,7 @@ ROOT = HERE.parent.parent
 
 @program
 def main() -> int:
-    argparse.ArgumentParser(prog="tools/dev docs", description=__doc__).parse_args()
+    argparse.ArgumentParser(prog="tools/dev docs", description=__doc__, allow_abbrev=False).parse_args()
     sources, output = ROOT / "build" / "site-sources", ROOT / "build" / "site"
     for folder in (sources, output):
         shutil.rmtree(folder, ignore_errors=True)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from itertools import batched
 from textwrap import fill
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from conformance.console import argument
 from wire_dump.read.sources import Kind
@@ -55,6 +55,9 @@ def _epilog() -> str:
 
 
 class _Parser(argparse.ArgumentParser):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(allow_abbrev=False, **options)
+
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\n")

@@ -23,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from casty.base.addresses import has_key, is_reserved
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
+from casty.base.shell import shell_word
 from casty.cli.admin import revocation
 from casty.cli.admin.inventory import Entry, Inventory, write_pem
 from casty.cli.admin.members import is_confirmed
@@ -101,8 +102,14 @@ def _host(text: str) -> x509.GeneralName:
 
 def run_certificates(arguments: argparse.Namespace) -> int:
     """Run `casty certificates` and return its exit status."""
+    actions = {
+        "issue": _issue,
+        "revoke": _revoke,
+        "new-authority": _new_authority,
+        "drop-old-authorities": _drop_old_authorities,
+    }
     try:
-        for line in _make(Path(arguments.directory), arguments):
+        for line in actions[arguments.action](Path(arguments.directory), arguments):
             say(line)
     except ChangeRefusedError as error:
         warn(f"casty certificates: {error}")
@@ -113,7 +120,8 @@ def run_certificates(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
+def _issue(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
+    """Issue or renew certificates, first creating a CA if the folder has never had one."""
     wanted = [(name, role) for role in Role for name in getattr(arguments, str(role))]
     names = ["ca", "authorities", *(name.lower() for name, _ in wanted)]
     if len(set(names)) < len(names) or not all(map(is_node_id, names)):
@@ -121,43 +129,20 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     if not 1 <= arguments.days <= AUTHORITY_DAYS:
         raise ValueError(f"--days is {arguments.days}; expected 1 to {AUTHORITY_DAYS}")
     requested = _requested_scope(arguments)
-    own = folder / "authorities"
-    trusted = folder / "ca.pem"
     now = datetime.now(UTC)
     inventory = Inventory(folder)
-    revoking = revocation.keys_to_revoke(inventory, arguments.revoke)
-    revoked = revocation.revocations_in(trusted).keys() | revoking.keys()
+    revoked = revocation.revocations_in(folder / "ca.pem").keys()
     scopes = {name: _scope_for(inventory, name, role, requested, revoked) for name, role in wanted}
     for name, _ in wanted:
         _check_not_revoked(folder / f"{name}.key", revoked)
-    if revoking:
-        yield from _revoke(inventory, revoking, skip_prompt=arguments.yes)
-        inventory.save()
-        if not (wanted or arguments.new_authority or arguments.drop_old_authorities):
-            return  # the CA's key is not needed, and another CA's is not here
-    number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
-    if not number and trusted.exists() and not arguments.new_authority:
-        raise ValueError(
-            f"{own} has no certificate authority for {trusted}; restore the authority's files, or create a "
-            "new authority with --new-authority"
-        )
-    if arguments.new_authority or not number:
-        number += 1
-        own.mkdir(0o700, parents=True, exist_ok=True)
-        name = f"Casty authority {os.urandom(4).hex()}"
-        period = (now - BACKDATE, now + timedelta(AUTHORITY_DAYS))
-        pem = Authority.new(name, _key(own / f"{number}.key"), period).certificate.public_bytes(Encoding.PEM)
-        existing = b""
-        if trusted.exists():
-            existing = trusted.read_bytes() + b"\n"
-        write_pem(trusted, existing + pem)
-        write_pem(own / f"{number}.pem", pem)
-        yield f"{trusted}: trusts a new authority. Keep {own} secret; no node needs it"
-    pem = (own / f"{number}.pem").read_bytes()
-    authority = Authority(x509.load_pem_x509_certificate(pem), _read_key(own / f"{number}.key"))
+    if not _newest_number(folder) and not (folder / "ca.pem").exists():
+        yield from _new_authority(folder, arguments)
+    authority = _newest_authority(folder)
     end = min(now + timedelta(arguments.days), authority.certificate.not_valid_after_utc)
     if wanted and end <= now:
-        raise ValueError("the certificate authority has expired; create a new one with --new-authority")
+        raise ValueError(
+            f"the certificate authority has expired; create a new one: {_command('new-authority', folder)}"
+        )
     inventory.save()
     for name, role in wanted:
         key = _key(folder / f"{name}.key")
@@ -170,20 +155,75 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         write_pem(folder / f"{name}.pem", certificate)
         limits = "" if scope is None else f", limited to {scope}"
         yield f"{folder / name}.pem, {name}.key: {role}{limits}, until {end:%Y-%m-%d}"
-    if arguments.drop_old_authorities:
-        write_pem(trusted, revocation.with_revocations(revocation.revocations_in(trusted).values(), pem))
-        yield f"{trusted}: trusts only the newest authority"
 
 
-def _revoke(inventory: Inventory, keys: dict[str, str], *, skip_prompt: bool) -> Iterator[str]:
+def _new_authority(folder: Path, _arguments: argparse.Namespace) -> Iterator[str]:
+    """Create a CA that signs from now on, and add it to the CA file."""
+    inventory = Inventory(folder)
+    own = folder / "authorities"
+    trusted = folder / "ca.pem"
+    revocation.revocations_in(trusted)  # refuse a damaged file before anything is written
+    number = _newest_number(folder) + 1
+    own.mkdir(0o700, parents=True, exist_ok=True)
+    name = f"Casty authority {os.urandom(4).hex()}"
+    now = datetime.now(UTC)
+    period = (now - BACKDATE, now + timedelta(AUTHORITY_DAYS))
+    pem = Authority.new(name, _key(own / f"{number}.key"), period).certificate.public_bytes(Encoding.PEM)
+    existing = b""
+    if trusted.exists():
+        existing = trusted.read_bytes() + b"\n"
+    write_pem(trusted, existing + pem)
+    write_pem(own / f"{number}.pem", pem)
+    inventory.save()
+    yield f"{trusted}: trusts a new authority. Keep {own} secret; no node needs it"
+
+
+def _drop_old_authorities(folder: Path, _arguments: argparse.Namespace) -> Iterator[str]:
+    """Remove all CAs but the newest from the CA file, and keep its revocations."""
+    trusted = folder / "ca.pem"
+    pem = _newest_authority(folder).certificate.public_bytes(Encoding.PEM)
+    revocations = revocation.revocations_in(trusted)
+    Inventory(folder).save()
+    write_pem(trusted, revocation.with_revocations(revocations.values(), pem))
+    yield f"{trusted}: trusts only the newest authority"
+
+
+def _newest_number(folder: Path) -> int:
+    """Return the number in the file names of the folder's newest CA, or 0 if it has none."""
+    return max((int(path.stem) for path in folder.glob("authorities/[0-9]*.pem")), default=0)
+
+
+def _newest_authority(folder: Path) -> Authority:
+    """Load the CA that signs new certificates. Raise ValueError if the folder has none."""
+    own = folder / "authorities"
+    number = _newest_number(folder)
+    if not number:
+        raise ValueError(
+            f"{own} has no certificate authority; check the path, restore the authority's files, or create a "
+            f"new authority: {_command('new-authority', folder)}"
+        )
+    certificate = x509.load_pem_x509_certificate((own / f"{number}.pem").read_bytes())
+    return Authority(certificate, _read_key(own / f"{number}.key"))
+
+
+def _command(action: str, folder: Path, *names: str) -> str:
+    """Format a `casty certificates` command for a message that recommends it."""
+    arguments = " ".join(map(shell_word, (str(folder), *names)))
+    return f"casty certificates {action} {arguments}"
+
+
+def _revoke(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     """Add keys to the CA file's revocations. Raise ChangeRefusedError if the operator declines."""
-    trusted = inventory.folder / "ca.pem"
+    inventory = Inventory(folder)
+    keys = revocation.keys_to_revoke(inventory, arguments.name)
+    trusted = folder / "ca.pem"
     new = keys.keys() - revocation.revocations_in(trusted).keys()
     if warning := revocation.member_warning(inventory, new):
         yield warning
-        if not skip_prompt and not is_confirmed():
+        if not arguments.yes and not is_confirmed():
             raise ChangeRefusedError("not confirmed; nothing was changed. Pass --yes to skip the prompt")
     write_pem(trusted, revocation.add_revocations(trusted, keys))
+    inventory.save()
     for key_hash, name in keys.items():
         yield f"{trusted}: {'revokes' if key_hash in new else 'already revokes'} the key of {name}"
     yield f"Distribute {trusted} to all nodes and clients"
@@ -211,7 +251,7 @@ def _keep_replaced(
     write_pem(copy, previous.pem)
     yield (
         f"{copy}: the previous key stays valid. Install the new one, restart its holders one at a time, and "
-        f"then run --revoke {copy.stem}"
+        f"then run: {_command('revoke', inventory.folder, copy.stem)}"
     )
 
 
@@ -262,7 +302,8 @@ def _scope_for(
         allowed = "has no limits" if existing is None else f"allows {existing}"
         raise ValueError(
             f"{name!r} {allowed}, and would stay valid beside a certificate that is limited to {requested}; "
-            f"issue the limited certificate under a new name, deploy it, and then --revoke {name}"
+            "issue the limited certificate under a new name, deploy it, and then run: "
+            f"{_command('revoke', inventory.folder, name)}"
         )
     return requested
 

@@ -1,4 +1,4 @@
-"""`casty certificates --revoke`: decide which keys to revoke, and what to tell the operator.
+"""`casty certificates revoke`: decide which keys to revoke, and what to tell the operator.
 
 Revocation reads only certificates, so it needs no private key, and works for those of any CA.
 """

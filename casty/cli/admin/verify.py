@@ -1,4 +1,4 @@
-"""`casty backup --verify`: check a backup file offline and summarize its contents."""
+"""`casty backup verify`: check a backup file offline and summarize its contents."""
 
 from __future__ import annotations
 

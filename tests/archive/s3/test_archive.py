@@ -197,8 +197,8 @@ async def test_wrong_credentials_or_bucket_are_explained_and_stop_no_write(
     [
         "node --persistence-dir {directory} --archive {url}",
         "restore {url} {directory} --node-id n1",
-        "backup --verify {url}",
-        "backup --list {url}",
+        "backup verify {url}",
+        "backup list {url}",
         "export {url} {directory}",
     ],
 )

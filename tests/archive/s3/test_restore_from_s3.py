@@ -1,4 +1,4 @@
-"""Tests `casty restore` and `casty backup --verify` against a real S3 server."""
+"""Tests `casty restore` and `casty backup verify` against a real S3 server."""
 
 from __future__ import annotations
 
@@ -36,5 +36,5 @@ def test_a_restore_from_s3_is_exact_or_refuses(
     assert f"{chains.BACKUP}: missing" in capsys.readouterr().err
     assert main([*command, *until(7500)]) == 0
     assert "restored through entry 7." in capsys.readouterr().out
-    assert main(["backup", "--verify", url]) == 78
+    assert main(["backup", "verify", url]) == 78
     assert "1 of 2 chains cannot be restored" in capsys.readouterr().err

@@ -189,7 +189,7 @@ def test_a_newer_backup_is_refused_rather_than_called_corrupt(
     with pytest.raises(OSError, match=REFUSAL):
         check_backup(backup, setup)
     for command in (
-        ["backup", "--verify", str(backup)],
+        ["backup", "verify", str(backup)],
         ["restore", str(backup), str(tmp_path / "data"), "--node-id=n1"],
     ):
         assert main(command) == 78

@@ -113,7 +113,7 @@ class ArchiveModel:
         return OwnerRecords(self.storage.contents).list_archive()
 
     def take_over(self, owner_id: OwnerId) -> None:
-        """Make the cluster that the clients use the archive's owner, as `casty backup --take-over` does."""
+        """Make the cluster that the clients use the archive's owner, as `casty backup take-over` does."""
         OwnerRecords(self.storage.contents).take_over(self.list_archive().current, owner_id)
         self.record_take_over(self.current)
 

@@ -1,7 +1,7 @@
 """Simulation events in which a second cluster takes over a backup archive, or tries to write to it.
 
 "Production" is the cluster that the clients use. After each event, it is again the only cluster that may write
-to the archive, if necessary through the `--take-over` command that its error message recommends.
+to the archive, if necessary through the `take-over` command that its error message recommends.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ FORMATION_SECONDS = 6.0
 
 
 def _advised_owner_ids(systems: list[DistributedActorSystem]) -> list[OwnerId]:
-    """Return the ids in the `--take-over` commands that members report to `casty status`."""
+    """Return the ids in the `take-over` commands that members report to `casty status`."""
     owner_ids: list[OwnerId] = []
     for system in systems:
         archiver = node_parts(system).archiver
         assert archiver is not None, "every member has an archive"
-        if match := re.search(r"--take-over (\S+)$", archiver.status().error or ""):
+        if match := re.search(r"casty backup take-over .+ (\S+)$", archiver.status().error or ""):
             owner_ids.append(OwnerId.parse(match[1]))
     return owner_ids
 
@@ -48,7 +48,7 @@ def _production(world: World) -> list[DistributedActorSystem]:
 def _require_advice(world: World) -> OwnerId:
     """Require that the production cluster soon reports that it may no longer write to its backup archive.
 
-    Return the id in the `--take-over` command that the error recommends.
+    Return the id in the `take-over` command that the error recommends.
     """
     world.archive.storage.conditions = bucket.HEALTHY
     guarantee = "a cluster reports that the archive is not its own"
@@ -57,7 +57,7 @@ def _require_advice(world: World) -> OwnerId:
 
 
 def _repair(world: World) -> None:
-    """Give the backup archive back to the production cluster, as its error's `--take-over` command would.
+    """Give the backup archive back to the production cluster, as its error's `take-over` command would.
 
     Require that archiving then resumes, and the error ends, without a restart.
     """
@@ -214,7 +214,7 @@ def _require_refused_rehearsal(world: World) -> None:
     rehearsal = CopiedCluster(world, history, {"rehearsal": restored.disk})
     with rehearsal.running():
         world.wait_until("a start finishes", lambda: rehearsal.start_error or rehearsal.systems, "rehearsal")
-    if "--take-over" not in str(rehearsal.start_error):
+    if "casty backup take-over" not in str(rehearsal.start_error):
         world.fail("a restored node needs the archive to start", f"its error is {rehearsal.start_error!r}")
 
 

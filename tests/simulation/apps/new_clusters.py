@@ -86,7 +86,7 @@ def _revision_in(data: bytes) -> bytes:
 
 
 async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
-    """Download a snapshot and its data from a member, as `casty backup` does."""
+    """Download a snapshot and its data from a member, as `casty backup create` does."""
     if not (sources := _sources(await fetch_cluster_report(system))):
         raise ChangeRefusedError("no member can give a backup")
     number = None
@@ -160,7 +160,7 @@ def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None
 
 
 def _owner_id_of(world: World, host: Host) -> OwnerId:
-    """Return the id for `casty backup --take-over` of a new cluster whose only member is on `host`."""
+    """Return the id for `casty backup take-over` of a new cluster whose only member is on `host`."""
     _, snapshot, _, _ = world.run_offline(host, lambda: asyncio.to_thread(read_directory))
     assert snapshot is not None, "a restored directory has a snapshot"
     configuration = snapshot.configuration

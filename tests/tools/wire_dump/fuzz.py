@@ -160,7 +160,7 @@ def fuzz_arguments(rng: random.Random) -> None:
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the fuzzer. At the first failure, print the seed and the input's number, and return exit status 1."""
-    parser = argparse.ArgumentParser(prog="tests.tools.wire_dump.fuzz", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests.tools.wire_dump.fuzz", description=__doc__, allow_abbrev=False)
     parser.add_argument("--inputs", type=int, default=10_000)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--first", type=int, default=0, help="the number of the first input")

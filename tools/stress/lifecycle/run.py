@@ -204,8 +204,8 @@ class Drill:
 
     async def grow(self) -> None:
         deployment = self.deployment
-        await deployment.casty("certificates tls --member n1 n2 n3 --client web --administrator ops")
-        await deployment.casty("certificates tls --worker payments --only job:Charge")
+        await deployment.casty("certificates issue tls --member n1 n2 n3 --client web --administrator ops")
+        await deployment.casty("certificates issue tls --worker payments --only job:Charge")
         # The worker keeps this copy, because whoever steals its key will not install the revocation.
         shutil.copy(self.folder / "tls/ca.pem", self.folder / "first-ca.pem")
         async with self.traffic.running():
@@ -306,13 +306,13 @@ class Drill:
     async def revoke_key(self) -> None:
         deployment = self.deployment
         async with self.traffic.running():
-            await deployment.casty("certificates tls --revoke payments")
+            await deployment.casty("certificates revoke tls payments")
             await self.wait_for_refusal("revoked")
             await self.traffic.run_steadily()
             revoked = time.time()
             # The old worker is still running, and has no competitor for the jobs of these orders.
             await self.traffic.run_steadily()
-            await deployment.casty("certificates tls --worker payments2 --only job:Charge")
+            await deployment.casty("certificates issue tls --worker payments2 --only job:Charge")
             await deployment.start_worker("payments2")
         await self.check_worker("payments2", since=revoked)
         await deployment.kill("payments")
@@ -368,10 +368,10 @@ class Drill:
     async def back_up(self) -> None:
         async with self.traffic.running():
             await self.deployment.administer("status")
-        await self.deployment.administer("backup now.casty")
+        await self.deployment.administer("backup create now.casty")
         await self.export("now.casty", "now")
         await self.deployment.stop(*MEMBERS)
-        await self.deployment.casty("backup --verify backups")
+        await self.deployment.casty("backup verify backups")
         # The archive has these writes only if the restored cluster has become its owner.
         await self.export("backups", "archived")
         await self.deployment.start_members(*MEMBERS)

@@ -134,7 +134,7 @@ class Cluster(Processes):
         self._check_one_chain()
         name = f"restored-{version}"
         directory = str(self._nodes.folder / name)
-        await self._casty(version, "backup", "--verify", str(self._archive))
+        await self._backup(version, "verify", str(self._archive))
         await self._casty(version, "restore", str(self._archive), directory, "--node-id", name)
         await self._start(name, version, "member", **self._member_settings(name, version))
         await self._wait_until_ready(name)

@@ -106,6 +106,15 @@ class Processes:
         statements: list[Statement] = pickle.loads(path.read_bytes())
         return statements
 
+    async def _backup(self, version: str, verb: str, *arguments: str) -> None:
+        """Run `casty backup create` or `casty backup verify` in a version's own syntax."""
+        # Revisions between two releases share a version number, so look for the module that came with verbs.
+        if (self._trees[version] / "casty/cli/old_forms.py").exists():
+            words = [verb]
+        else:
+            words = [] if verb == "create" else [f"--{verb}"]
+        await self._casty(version, "backup", *words, *arguments)
+
     async def _casty(self, version: str, *arguments: str) -> None:
         """Run a version's `casty` command. Raise CommandError if it fails."""
         title = f"`casty {' '.join(arguments)}` ({version})"
