@@ -26,7 +26,9 @@ from typing import Final
 
 COMMAND: Final = "SUPERVISED_COMMAND"
 STOP_SECONDS: Final = 15.0
-"""Grace period between SIGTERM and SIGKILL. It exceeds a node's default shutdown timeout."""
+"""Default grace period between SIGTERM and SIGKILL. It exceeds a node's default shutdown timeout."""
+GRACE_PERIOD: Final = "SUPERVISED_GRACE_PERIOD"
+"""The environment variable that sets another grace period, in seconds."""
 SIGKILL: Final = 9
 """The number of SIGKILL, which the module `signal` lacks on Windows."""
 _POLL_SECONDS: Final = 0.05
@@ -67,7 +69,8 @@ if sys.platform != "win32":
         return True
 
     class _Supervisor:  # pyright: ignore[reportRedeclaration] (it checks both platforms at once)
-        def __init__(self, command: list[str]) -> None:
+        def __init__(self, command: list[str], grace_period: float) -> None:
+            self._grace_period = grace_period
             self._signals, wakeup = os.pipe()
             os.set_blocking(wakeup, False)
             signal.set_wakeup_fd(wakeup)
@@ -111,7 +114,7 @@ if sys.platform != "win32":
             if number == signal.SIGKILL:
                 self._deadline = time.monotonic()
             elif number != signal.SIGCHLD and self._deadline is None:
-                self._deadline = time.monotonic() + STOP_SECONDS
+                self._deadline = time.monotonic() + self._grace_period
                 self._aborted_by = number if source == self._signals else 0
 
         def _end(self, deadline: float) -> None:
@@ -183,7 +186,8 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
         return [pid for pid in found.ids[: found.listed] if pid != os.getpid()]
 
     class _Supervisor:
-        def __init__(self, command: list[str]) -> None:
+        def __init__(self, command: list[str], grace_period: float) -> None:
+            self._grace_period = grace_period
             self._job = _join_new_job()
             self._process = subprocess.Popen(
                 command,
@@ -231,7 +235,7 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
             if number == SIGKILL:
                 self._deadline = time.monotonic()
             elif self._deadline is None:
-                self._deadline = time.monotonic() + STOP_SECONDS
+                self._deadline = time.monotonic() + self._grace_period
                 _kernel.GenerateConsoleCtrlEvent(signal.CTRL_BREAK_EVENT, self._process.pid)
                 assert self._process.stdin is not None
                 self._process.stdin.close()
@@ -245,7 +249,9 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
 
 if __name__ == "__main__":
     try:
-        supervisor = _Supervisor(json.loads(os.environ.pop(COMMAND)))
+        supervisor = _Supervisor(
+            json.loads(os.environ.pop(COMMAND)), float(os.environ.pop(GRACE_PERIOD, STOP_SECONDS))
+        )
     except OSError as error:
         _report(error)
     else:

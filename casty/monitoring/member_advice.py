@@ -214,7 +214,9 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             others = ", ".join(report.members_with_more_revocations(node_id))
             return f"It accepts keys that are revoked on {others}. Copy the latest CA file to every member."
         case State.EXPIRING:
-            return f"It {status['expiring']}. Replace the files; no restart is needed: casty certificates --help"
+            return (
+                f"It {status['expiring']}. Replace the files; no restart is needed: casty certificates --help"
+            )
         case _:
             return None
 

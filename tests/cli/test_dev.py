@@ -108,6 +108,7 @@ def test_a_wrong_application_is_explained(
     [
         ["shop"],
         ["shop:setup", "--port", "70000"],
+        ["shop:setup", "--shutdown-timeout", "soon"],
         ["shop:setup", "--run", ""],
         ["shop:setup", "--run", "A=1 env"],
     ],
@@ -321,3 +322,30 @@ def test_dev_names_the_variables_that_its_nodes_inherit(shop: Path, monkeypatch:
     monkeypatch.setenv("CASTY_SEEDS", "10.0.0.1:8001")
     with dev() as run:
         run.say("", "from your environment: CASTY_TLS_CERT\n", "n1 failed to start")
+
+
+SLOW_TO_STOP = f"""
+import asyncio, casty
+
+class Slow(casty.Actor[str]):
+    stop_timeout = 60
+
+    async def receive(self, msg, ctx):
+        pass
+
+    async def on_stop(self):
+        await asyncio.sleep({STOP_SECONDS + 1})
+        print("saved everything")
+
+async def setup(system):
+    await system.spawn(Slow)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_dev_gives_its_nodes_their_whole_shutdown_timeout(shop: Path) -> None:
+    shop.write_text(SLOW_TO_STOP)
+    with dev("--shutdown-timeout=60") as run:
+        run.expect("the cluster is ready")
+        run.say("quit", "saved everything")

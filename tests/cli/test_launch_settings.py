@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem
+from casty import ActorSystem, DistributedActorSystem
 from casty.base._protocol import MEMBERS_MAX
 from casty.cli import main as cli
 from casty.cli.arguments import parse
@@ -345,6 +345,7 @@ KEYWORDS: dict[str, Any] = {
     "heartbeat_interval": 0.25,
     "election_timeout": 2.5,
     "transaction_timeout": 0.0,
+    "shutdown_timeout": 45.0,
     "snapshot_every": 7,
     "kept_entries": 0,
     "max_store_size": 1 << 30,
@@ -384,7 +385,10 @@ def test_a_setting_has_the_name_and_the_unit_of_its_keyword(
 
 
 def test_a_setting_has_the_default_of_its_keyword() -> None:
-    keywords = inspect.signature(DistributedActorSystem).parameters
+    keywords = {
+        **inspect.signature(ActorSystem).parameters,
+        **inspect.signature(DistributedActorSystem).parameters,
+    }
     names = KEYWORDS.keys() - {"host", "port"}  # These two are required arguments in Python.
     assert {name: SETTINGS[name].default for name in names} == {name: keywords[name].default for name in names}
 

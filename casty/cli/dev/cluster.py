@@ -20,7 +20,7 @@ from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 from casty.cli.dev import breakpoints
-from casty.cli.supervisor import SIGKILL
+from casty.cli.supervisor import GRACE_PERIOD, SIGKILL, STOP_SECONDS
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
@@ -98,7 +98,8 @@ class LocalCluster:
     """A cluster of `size` local nodes, initially stopped. Callers may append more to `nodes`.
 
     `show` is called with a process name (or "dev") and a line of output. `flags` are passed to every node.
-    `port` and `http` each start a range of consecutive ports; 0 picks free ports.
+    `port` and `http` each start a range of consecutive ports; 0 picks free ports. A node that takes more than
+    `grace_period` seconds to stop is killed.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class LocalCluster:
         port: int = 0,
         http: int = 0,
         size: int = SIZE,
+        grace_period: float = STOP_SECONDS,
     ) -> None:
         self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(size)]
         self._size = size
@@ -118,6 +120,7 @@ class LocalCluster:
         self._folder = folder
         self._show = show
         self._flags = flags
+        self._grace_period = grace_period
         self._shown_warnings: set[str] = set()
 
     @property
@@ -220,7 +223,8 @@ class LocalCluster:
         command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.end()  # a node that has crashed may have left descendants
-        child = await Child.start(command, breakpoints.environment(), partial(self._show_output, node))
+        environment = {**breakpoints.environment(), GRACE_PERIOD: str(self._grace_period)}
+        child = await Child.start(command, environment, partial(self._show_output, node))
         node.child = child
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():

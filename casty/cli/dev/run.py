@@ -34,9 +34,9 @@ from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import SetupError, checked_name
-from casty.cli.node.settings import SETTINGS
+from casty.cli.node.settings import SETTINGS, Settings, Sources
 from casty.cli.output import format_text, warn
-from casty.cli.supervisor import SIGKILL
+from casty.cli.supervisor import SIGKILL, STOP_SECONDS
 from casty.storage.directory import is_data_directory
 
 COLORS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
@@ -68,6 +68,7 @@ def run_dev(arguments: argparse.Namespace) -> int:
     try:
         checked_name(arguments.app)
         commands = [_split_command(text) for text in arguments.run]
+        arguments.shutdown_timeout = _shutdown_timeout(arguments.shutdown_timeout)
         if arguments.reload:
             _check_reload(arguments.nodes)
         given = None
@@ -95,6 +96,12 @@ def run_dev(arguments: argparse.Namespace) -> int:
             _report(error)
             return EXIT_REFUSED
         return asyncio.run(run.main(commands))
+
+
+def _shutdown_timeout(flag: str | None) -> float:
+    """Return the nodes' shutdown timeout in seconds, from the flag or from the settings that they inherit."""
+    sources = Sources(argparse.Namespace(shutdown_timeout=flag, config=None), os.environ)
+    return sources.resolve(on_warning=lambda _: None).shutdown_timeout  # the nodes log the warnings
 
 
 def _check_reload(nodes: int) -> None:
@@ -147,6 +154,8 @@ def _split_command(text: str) -> list[str]:
 class _Run:
     def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
         flags = [f"--log-level={arguments.log_level}", "--http-browse"]
+        flags.append(f"--shutdown-timeout={arguments.shutdown_timeout}")
+        extra_seconds = max(0.0, arguments.shutdown_timeout - Settings().shutdown_timeout)
         self._cluster = LocalCluster(
             arguments.app,
             folder,
@@ -155,6 +164,7 @@ class _Run:
             port=arguments.port,
             http=arguments.http,
             size=arguments.nodes,
+            grace_period=STOP_SECONDS + extra_seconds,
         )
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None

@@ -114,6 +114,7 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
         heartbeat_interval=settings.heartbeat_interval,
         election_timeout=settings.election_timeout,
         transaction_timeout=settings.transaction_timeout,
+        shutdown_timeout=settings.shutdown_timeout,
         snapshot_every=settings.snapshot_every or None,
         kept_entries=settings.kept_entries,
         max_store_size=settings.max_store_size,
@@ -125,6 +126,8 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
         skip_entries=settings.skip_entries,
         tls=settings.tls,
     )
+    # Adding a keyword above breaks the applications that pass it in their options. `member` and
+    # `max_frame_size` stay there for good: they depend on the application's code, not on where it runs.
     taken = sorted(create.keywords.keys() & options.keys())
     if taken:
         raise ValueError(

@@ -127,6 +127,10 @@ def _seconds(given: SourcedValue) -> float:
     raise given.error(f"a number of seconds from {INTERVAL_SECONDS_MIN:g} to {INTERVAL_SECONDS_MAX:g}")
 
 
+def _seconds_or_zero(given: SourcedValue) -> float:
+    return 0.0 if str(given.value) in ("0", "0.0") else _seconds(given)
+
+
 def _millis(given: SourcedValue) -> float:
     """Parse a number of milliseconds and convert it to seconds."""
     return _number(1, round(INTERVAL_SECONDS_MAX * 1000))(given) / 1000
@@ -244,9 +248,12 @@ class Settings:
     )
     transaction_timeout: float | None = _row(
         None,
-        lambda given: 0.0 if str(given.value) in ("0", "0.0") else _seconds(given),
+        _seconds_or_zero,
         "SECONDS",
         "time limit for a message of a replicated actor; half the election timeout by default, 0 for none",
+    )
+    shutdown_timeout: float = _row(
+        10.0, _seconds_or_zero, "SECONDS", "time for actors to drain their mailboxes in a graceful shutdown"
     )
     snapshot_every: int = _row(
         SNAPSHOT_ENTRIES, _number(0, COUNT_MAX), "N", "take a snapshot every N log entries; 0 means never"
@@ -288,7 +295,7 @@ class Settings:
         None,
         _number(-(1 << 63), 1 << 64),
         "N",
-        "random seed; does not affect generated identities",
+        "for test launchers: random seed; does not affect generated identities",
         suite="seed",
     )
     skip_entries: tuple[str, ...] = _row(
@@ -329,9 +336,12 @@ class Settings:
     log_format: str = _row(
         "text", _text(_log_format), "FORMAT", "text, or json for one JSON object per line of standard error"
     )
-    exit_on_eof: bool = _row(False, _boolean, "", "shut down when standard input is closed")
+    exit_on_eof: bool = _row(False, _boolean, "", "for test launchers: shut down when standard input is closed")
     caps: tuple[str, ...] = _row(
-        (), _texts(), "NAME,…", "exit with status 127 unless the node has these capabilities"
+        (),
+        _texts(),
+        "NAME,…",
+        "for test launchers: exit with status 127 unless the node has these capabilities",
     )
     config: str | None = _row(None, _text(absolute), "FILE", "a JSON file with the other settings")
 
