@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import fields, is_dataclass
+from difflib import get_close_matches
 from typing import Any, cast, overload
 
 from casty.base.annotations import signature_of
@@ -19,6 +20,20 @@ _SHOWN_LENGTH_MAX = 80
 # text of the innermost value once for each level of nesting.
 _REPR_BYTES_MAX = 16_384
 _REPR_DEPTH_MAX = 8
+
+
+def check_keywords(function: str, given: Iterable[str], known: Collection[str]) -> None:
+    """Raise TypeError for an unknown keyword argument, and suggest a similar one.
+
+    Call this before forwarding `**options`, or Python's own error names a function that the user never called.
+    """
+    for name in given:
+        if name in known:
+            continue
+        message = f"{function}() got an unexpected keyword argument {name!r}"
+        if similar := get_close_matches(name, known, n=1):
+            raise TypeError(f"{message}; did you mean {similar[0]!r}?")
+        raise TypeError(f"{message}; its options are {', '.join(sorted(known))}")
 
 
 def checked_seconds(name: str, value: float, *, least: float = 0.0, most: float = SECONDS_MAX) -> float:

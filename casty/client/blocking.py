@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack, cast, overload
 
 from casty.actor import Actor, ActorRef
-from casty.base.arguments import checked_timeout
+from casty.base.arguments import check_keywords, checked_timeout
 from casty.base.futures import fail, resolve
 from casty.client.client import BlockingOptions, Client, parts_of
 from casty.client.distributed import RelayedRef
@@ -92,6 +92,7 @@ class _Starter:
                 "connect_blocking() does not accept on_dead_letter; catch the exceptions that send() raises "
                 "instead"
             )
+        check_keywords("connect_blocking", options, BlockingOptions.__optional_keys__)
         self._seeds = _reusable(seeds)
         self._options = cast("BlockingOptions", {name: _reusable(value) for name, value in options.items()})
         self._latest = Client(self._seeds, **self._options)
@@ -366,7 +367,7 @@ class BlockingClient:
             timeout: Seconds to wait, or `None` to wait indefinitely.
 
         Raises:
-            TimeoutError: No leader was reached in time. The message says what happened at each address.
+            WaitTimeoutError: No leader was reached in time. The message says what happened at each address.
             HandshakeError: The handshake was rejected for every seed.
         """
         self._starter.thread().wait(lambda client: client.wait_ready(timeout), checked_timeout(timeout))
@@ -512,7 +513,7 @@ class BlockingClient:
             A context manager that yields the `Lease`.
 
         Raises:
-            TimeoutError: The lease was not acquired in time.
+            WaitTimeoutError: The lease was not acquired in time.
             NotExecutedError: The cluster cannot grant leases at the moment.
             CommitUncertainError: It is unknown whether the lease was granted.
             LeaseLostError: The block finished normally, but the lease had been lost.
