@@ -64,3 +64,9 @@ async def test_waiting_without_a_quorum_raises_a_casty_error(cluster: Cluster) -
 def test_client_without_a_leader_raises_a_casty_error() -> None:
     with casty.connect_blocking(["127.0.0.1:1"]) as client, pytest.raises(WaitTimeoutError):
         client.wait_ready(0.01)
+
+
+@pytest.mark.parametrize("name", ["events", "types"])
+def test_public_submodule_needs_no_import(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(vars(casty), name, raising=False)
+    assert getattr(casty, name).__name__ == f"casty.{name}"
