@@ -20,7 +20,9 @@ import casty.types
 from tests.support import ROOT, syntax_tree
 
 CYCLES = {
-    frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "ActorSystem.distributed",
+    frozenset(
+        {"casty.system", "casty.cluster.mixins", "casty.cluster.replicated_mixin", "casty.cluster.system"}
+    ): "ActorSystem.distributed",
     frozenset({"casty.actor", "casty.replicated.api.actor"}): "the overloads of ctx.system.ref",
 }
 
