@@ -92,6 +92,10 @@ def options() -> Iterator[str]:
     yield "But if it resembles `archive`, `persistence_dir` or a TLS setting that is unset, as `archive_url` or"
     yield "`ssl_cert` does, the node exits with status 64. Kubernetes' service variables are ignored.\n"
     yield from table(("flag", "variable", "default", "meaning"), _node_settings())
+    yield "\n## `casty_options`\n"
+    yield "The module of an [application](../guides/application.md) may define this dict of keyword arguments."
+    yield "`casty node` and `casty dev` pass it to `DistributedActorSystem`, and `casty worker` to `connect`."
+    yield "It must not contain an option that the command sets itself."
 
 
 def _subclasses(cls: type[Exception], depth: int = 0) -> Iterator[tuple[type[Exception], int]]:

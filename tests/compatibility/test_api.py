@@ -1,4 +1,4 @@
-"""The changelog lists each break of the public API, and the check finds each kind of breaking change."""
+"""The public API follows the compatibility policy, and the check finds each kind of breaking change."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def changelog(item: str, release: str = "Unreleased", section: str = "Breaking c
     return f"# Changelog\n\n## {release}\n\n### {section}\n\n- {item}\n"
 
 
-def test_the_changelog_lists_every_breaking_change() -> None:
+def test_the_api_follows_the_policy() -> None:
     text = api.CHANGELOG.read_text(encoding="utf-8")
     assert api.check(PUBLIC, casty.__version__, api.SNAPSHOTS, text) == []
 
@@ -128,3 +128,42 @@ def test_a_new_snapshot_does_not_hide_a_removal(snapshots: Path) -> None:
     changed = library(LIBRARY.replace("def connect", "def _connect"))
     api.write(changed, "0.5.0", snapshots)
     assert api.check(changed, "0.5.0", snapshots, "") == ["shop.connect: Public object was removed since 0.4"]
+
+
+REMOVED_IN_2 = changelog("`connect`", "2.0.0")
+
+
+@pytest.mark.parametrize(
+    ("previous", "version", "text", "is_allowed"),
+    [
+        ("0.6.0", "1.0.0", changelog("`connect`", "1.0.0"), True),
+        ("0.6.0", "1.0.0", "", False),
+        ("0.6.0", "1.1.0", changelog("`connect`", "1.1.0"), False),
+        ("1.0.0", "1.0.0", changelog("`connect`"), False),
+        ("1.1.0", "1.2.0", changelog("`connect`") + changelog("`connect`", "1.1.0", "Deprecated"), False),
+        ("1.2.0", "2.0.0", REMOVED_IN_2, False),
+        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "1.1.0", "Deprecated"), True),
+        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`Client`", "1.1.0", "Deprecated"), False),
+        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "1.2.1", "Deprecated"), False),
+        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "2.0.0", "Deprecated"), False),
+        ("1.2.0", "2.0.0", changelog("`connect`", "1.1.0", "Deprecated"), False),
+        ("1.2.0", "1.2.1", changelog("`connect`", "1.2.1", "Breaking changes for safety"), True),
+        ("1.2.0", "1.3.0", changelog("`connect`", "1.3.0", "Breaking changes for safety"), True),
+        ("1.2.0", "1.3.0", changelog("`connect`", "1.2.0", "Breaking changes for safety"), False),
+        ("1.2.0", "1.3.0", changelog("`connect`", "1.3.0", "Security"), False),
+    ],
+)
+def test_after_1_0_a_removal_needs_a_major_release_and_a_deprecation(
+    tmp_path: Path, previous: str, version: str, text: str, is_allowed: bool
+) -> None:
+    api.write(library(LIBRARY), previous, tmp_path)
+    changed = library(LIBRARY.replace("def connect", "def _connect"))
+    assert (api.check(changed, version, tmp_path, text) == []) is is_allowed
+
+
+def test_making_a_method_async_is_a_breaking_change(tmp_path: Path) -> None:
+    api.write(library(LIBRARY), "1.0.0", tmp_path)
+    changed = library(LIBRARY.replace("def close", "async def close"))
+    assert api.check(changed, "1.1.0", tmp_path, "") == [
+        "shop.Client.close: `async` was added or removed since 1.0"
+    ]
