@@ -36,6 +36,7 @@ from casty.errors import (
     NotExecutedError,
     NotSentError,
     SystemStoppedError,
+    WaitTimeoutError,
 )
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
@@ -370,7 +371,10 @@ class BlockingClient:
             WaitTimeoutError: No leader was reached in time. The message says what happened at each address.
             HandshakeError: The handshake was rejected for every seed.
         """
-        self._starter.thread().wait(lambda client: client.wait_ready(timeout), checked_timeout(timeout))
+        try:
+            self._starter.thread().wait(lambda client: client.wait_ready(timeout), checked_timeout(timeout))
+        except NoAnswerError as late:
+            raise WaitTimeoutError(str(late)) from None
 
     def register_type[T](
         self,
@@ -574,7 +578,10 @@ def _hold(starter: _Starter, name: str, duration: float, timeout: float | None) 
     lease = None
     try:
         with holder.block:
-            lease = thread.wait(holder.acquire, timeout)
+            try:
+                lease = thread.wait(holder.acquire, timeout)
+            except NoAnswerError as late:
+                raise WaitTimeoutError(str(late)) from None
             yield lease
             is_held = lease.is_held
     finally:
