@@ -74,7 +74,7 @@ MISTAKES = [
     ("shop:setup", "async def setup(system): yield", 64, "must not yield"),
     ("shop:setup", "casty_options = []", 64, "must be a dict, not list"),
     ("shop:setup", "casty_options = {'port': 1}", 64, "has 'port', which is a setting of the node"),
-    ("shop:setup", "casty_options = {'colour': 1}", 64, "casty_options: ActorSystem.__init__() got"),
+    ("shop:setup", "casty_options = {'colour': 1}", 64, "casty_options: DistributedActorSystem() got"),
     (
         "shop:setup",
         "import absent",

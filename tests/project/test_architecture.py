@@ -168,7 +168,7 @@ def test_all_that_is_exported_is_named() -> None:
     """`__all__`, the lazy imports and the imports that type checkers see all list the same names."""
     tree = _tree("casty")
     inside = [
-        node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and "casty" in str(node.module)
+        node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and "casty." in str(node.module)
     ]
     imported = {alias.name for node in inside for alias in node.names}
     listed = next(
