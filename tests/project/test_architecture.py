@@ -29,7 +29,7 @@ CYCLES = {
 PURE_PACKAGES = ("casty.raft", "casty.values", "casty.wire")
 """Packages whose modules must be pure, as must any module whose first paragraph says "Pure." """
 IMPURE = {"asyncio", "socket", "time", "os", "threading", "uuid", "logging", "pathlib", "subprocess", "random"}
-VALUE_TYPES = {("casty.values.extensions", "uuid")}
+VALUE_TYPES = {("casty.values.extensions", "uuid"), ("casty.values.copying", "uuid")}
 """Exceptions to `IMPURE`: the codec imports `uuid` only to serialize UUID values."""
 
 
