@@ -352,12 +352,12 @@ class HttpPort:
         return {
             "exit_status": report.exit_status,
             "table": rows(report),
-            "troubles": sorted(report.problems),
+            "problems": sorted(report.problems),
             "archive": archive_rows(report.archive),
             "hosts": host_rows(report.distributed),
             "indexes": index_rows(report.indexes),
             "jobs": job_rows(report.jobs),
-            "troubled_jobs": [
+            "problem_jobs": [
                 name for name, statistics in report.jobs.items() if statistics["needs_attention"]
             ],
             "summary": several or "\n".join(health_summary(report)),
