@@ -7,7 +7,6 @@ an outage are not reported until it is over.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from casty.base.text import printable
 from casty.monitoring.alerts import Alert, Severity, command_line
@@ -15,8 +14,10 @@ from casty.monitoring.archive import ArchiveReport
 from casty.monitoring.formatting import counted, duration, sentence
 from casty.monitoring.indexes import BuildState, IndexReport
 from casty.monitoring.jobs import job_warnings
+from casty.monitoring.json_output import OutboxSummary
 from casty.monitoring.member_advice import check_progress, member_alerts
 from casty.monitoring.report import HIDDEN, OUTBOX_SECONDS, SKEW_SECONDS, Report
+from casty.node.status import OutboxSection
 from casty.replicated.protocol.shard_table import SHARDS
 from casty.replicated.store.pauses import BY_RESTORE
 from casty.wire import store_formats
@@ -84,7 +85,7 @@ def _outbox_alerts(report: Report, options: str) -> Iterator[Alert]:
     if outbox is None:
         return
     dead = max(0, outbox["dead"] - sum(statistics["dead"] for statistics in report.jobs.values()))
-    summary = outbox_summary(outbox | {"dead": dead})
+    summary = outbox_summary(OutboxSummary({**outbox, "dead": dead}))
     is_late = max(outbox["age"], outbox.get("overdue", 0)) >= OUTBOX_SECONDS
     if dead or (is_late and report.unavailable_reason is None):
         command = command_line("actors outbox", options=options)
@@ -98,10 +99,12 @@ def _job_alerts(report: Report, options: str) -> Iterator[Alert]:
 
     During an outage, only dead letters are reported.
     """
-    # No worker can take or finish a job during an outage, so starting one would not help.
-    excused = {"unattended": 0, "failing": 0} if report.unavailable_reason else {}
     for name, statistics in report.jobs.items():
-        if findings := " ".join(job_warnings(printable(name), statistics | excused)):
+        relevant = statistics.copy()
+        if report.unavailable_reason:
+            # No worker can take or finish a job during an outage, so starting one would not help.
+            relevant.update({"unattended": 0, "failing": 0})
+        if findings := " ".join(job_warnings(printable(name), relevant)):
             command = command_line("actors jobs", name, options=options)
             yield Alert(findings, (command,), {"view": "class", "name": name})
 
@@ -117,7 +120,7 @@ def _notes(report: Report) -> Iterator[str]:
         if status:
             yield f"This command cannot reach {node_id} at {status['address']}, so {via} relayed its status."
     for node_id in report.members:
-        check: dict[str, Any] = (report.nodes.get(node_id) or {}).get("check") or {}
+        check = report.check_of(node_id)
         if check and check["is_ready"] and not check["is_done"]:
             yield f"{node_id} is checking the store in the background. {check_progress(check)}"
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
@@ -127,7 +130,7 @@ def _notes(report: Report) -> Iterator[str]:
 
 def _active_format(report: Report) -> int:
     """Return the highest version of the storage format that any member reports as being in use."""
-    statuses = [report.nodes[node_id] or {} for node_id in report.members]
+    statuses = [report.raft_fields(node_id) for node_id in report.members]
     return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
 
 
@@ -225,7 +228,7 @@ def _unhosted_warnings(report: Report) -> Iterator[str]:
             )
 
 
-def outbox_summary(outbox: Mapping[str, Any]) -> str:
+def outbox_summary(outbox: OutboxSection) -> str:
     """Summarize the outbox, which holds the messages that replicated actors have sent, for an operator.
 
     The text gives the waiting messages, the age of the oldest, the dead letters, and any overdue timer.
@@ -251,7 +254,7 @@ def several_clusters(report: Report) -> str | None:
     lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]
     for cluster_id, answers in report.clusters.items():
         nodes = ", ".join(f"{status['node']} ({status['address']})" for status in answers)
-        commit = max(status["commit"] for status in answers)
+        commit = max(status.get("commit", 0) for status in answers)
         if any(status["role"] == "leader" for status in answers):
             leads = "has a leader"
         else:

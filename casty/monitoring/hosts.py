@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from casty.base.node_ids import is_node_id
+from casty.monitoring.json_output import DistributedSummary, HostSummary
 from casty.network.address_book import PEERS_MAX
 from casty.network.roles import fields_of
 from casty.replicated.protocol.shard_table import HOSTS_MAX, SHARDS, is_type_name
@@ -51,8 +52,11 @@ class DistributedType(NamedTuple):
         """The number of shards that have no owner."""
         return max(0, SHARDS - sum(host.shards for host in self.hosts.values()))
 
-    def as_json(self) -> dict[str, Any]:
-        hosts = {node_id: host._asdict() for node_id, host in self.hosts.items()}
+    def as_json(self) -> DistributedSummary:
+        hosts = {
+            node_id: HostSummary(state=host.state, shards=host.shards, actors=host.actors)
+            for node_id, host in self.hosts.items()
+        }
         return {"hosts": hosts, "unhosted": self.unhosted, "needs_attention": self.unhosted > 0}
 
 

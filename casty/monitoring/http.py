@@ -39,6 +39,7 @@ from casty.monitoring.traffic import cluster_traffic
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
 from casty.node.options import is_loopback
+from casty.node.status import NodeStatus
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition
@@ -322,21 +323,22 @@ class HttpPort:
 
     def _status(self) -> dict[str, object]:
         parts = self._parts
-        own: dict[str, Any] = {}
+        own: NodeStatus | None = None
         if parts.node.is_running:
-            own = status(parts.raft_host, parts.engine, parts.archiver) | {"hosting": parts.hosting()}
+            own = status(parts.raft_host, parts.engine, parts.archiver)
+            own["hosting"] = parts.hosting()
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         mailboxes = [
             {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
             for cell in heapq.nlargest(BUSY_MAX, cells, key=lambda cell: cell.queued)
         ]
         if self._browser is None:
-            own = redact_status(own)
+            own = own and redact_status(own)
             for mailbox in mailboxes:
                 del mailbox["actor"]  # an actor's name often contains a key, such as a user id
         return {
             "health": dataclasses.asdict(self._health()),
-            **own,
+            **(own or dict[str, object]()),
             "browse": self._browser is not None,
             "time": platform.current().time(),
             "events": list(self._events),
@@ -357,9 +359,7 @@ class HttpPort:
             "hosts": host_rows(report.distributed),
             "indexes": index_rows(report.indexes),
             "jobs": job_rows(report.jobs),
-            "problem_jobs": [
-                name for name, statistics in report.jobs.items() if statistics["needs_attention"]
-            ],
+            "problem_jobs": [name for name, statistics in report.jobs.items() if statistics["needs_attention"]],
             "summary": several or "\n".join(health_summary(report)),
             "alerts": [] if several else [alert._asdict() for alert in self._alerts(report)],
         }

@@ -7,8 +7,9 @@ can rely on the result.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
+from casty.monitoring.json_output import IndexSummary
 from casty.network.roles import fields_of
 
 INDEXES_MAX: Final = 4096
@@ -49,8 +50,16 @@ class IndexReport(NamedTuple):
     reason: str = ""
     """Why the build is stuck, and the remedy."""
 
-    def as_json(self) -> dict[str, Any]:
-        return {**self._asdict(), "needs_attention": self.state is BuildState.STUCK}
+    def as_json(self) -> IndexSummary:
+        return {
+            "state": self.state,
+            "percent": self.percent,
+            "done": self.done,
+            "total": self.total,
+            "actor": self.actor,
+            "reason": self.reason,
+            "needs_attention": self.state is BuildState.STUCK,
+        }
 
 
 def parse_indexes(reported: object) -> dict[str, IndexReport]:

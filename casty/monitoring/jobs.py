@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
 from casty.monitoring.formatting import counted, duration
+from casty.node.status import JobStatistics
 
 UNATTENDED_SECONDS: Final = 60.0
 """A job class is assumed to have no worker once its jobs have waited this long with none running."""
@@ -13,7 +14,7 @@ FAILING_SECONDS: Final = 900.0
 """A job needs attention if it is still failing at this age."""
 
 
-def job_warnings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
+def job_warnings(name: str, statistics: JobStatistics) -> Iterator[str]:
     """Yield a warning if a job class has no worker, a job that keeps failing, or dead letters.
 
     A backlog that workers are processing is not a problem.

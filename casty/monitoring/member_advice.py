@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from casty.base.text import in_units, printable
 from casty.log.notices import LOST_MAJORITY_ADVICE
 from casty.monitoring.alerts import Alert, Severity, command_line
 from casty.monitoring.formatting import sentence
 from casty.monitoring.report import GONE, RESTORED_INDEX_MIN, Report, State
+from casty.node.status import CheckSection, MemorySection
 from casty.replicated.upgrades.scan import describe_unreadable
 
 _SYMPTOMS: Final = {State.FULL: (State.UNSAVED, State.BEHIND)}
@@ -146,11 +147,12 @@ def _advice_for(report: Report, node_id: str, state: State, others: Iterator[str
     """Explain a problem of a member that answers, and say how to fix it."""
     if description := _describe_problem(report, node_id, state):
         return Alert(description)
-    status = report.nodes[node_id] or {}
+    status = report.nodes[node_id]
+    assert status is not None, "unreachable members have an alert of their own"
     if state is State.FAILED:
         remedy = _restart_or_replace(report, [node_id], others, options)
         return Alert(f"{status['failure']}. {remedy.text}", remedy.commands)
-    if status["replaces"]:
+    if status.get("replaces"):
         return Alert("It is copying the data from the other members and will regain its vote automatically.")
     if report.spare < 0:
         return Alert("It can copy the data from the other members once they elect a leader.")
@@ -160,7 +162,8 @@ def _advice_for(report: Report, node_id: str, state: State, others: Iterator[str
 
 def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
     """Describe a member's problem and its remedy, or return None if it is down or has lost its data."""
-    status = report.nodes[node_id] or {}
+    status = report.nodes[node_id]
+    assert status is not None, "unreachable members have an alert of their own"
     lag = report.lag(node_id)
     match state:
         case State.BEHIND:
@@ -177,10 +180,11 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             else:
                 which = "the other one, which announces the same address"
             return f"The member is at {address}. Stop {which}."
-        case State.HANGS:
+        case State.HANGS if "writing" in status:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
-        case State.FULL | State.LOW:
-            free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
+        case State.FULL | State.LOW if space := status["space"]:
+            free = in_units(space["free"])
+            reserve = in_units(space["reserve"])
             return f"It has {free} free, and its reserve is {reserve}. Free up space or enlarge the disk."
         case State.STORE_FULL | State.STORE_LOW | State.STORE_WAITING:
             return _memory_advice(status["memory"])
@@ -191,25 +195,25 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             return f"Other members have {names}. Start the same version of your program on all members."
         case State.APPLY_BLOCKED:
             return f"{sentence(status['impaired'])} It stores the log, but cannot take snapshots."
-        case State.STUCK:
+        case State.STUCK if "stuck" in status:
             return (
                 f"It has applied nothing for {status['stuck']:,.0f} s. Check what its apply callback waits for."
             )
-        case State.CHECKING:
+        case State.CHECKING if "check" in status:
             return check_progress(status["check"])
-        case State.UNREADABLE:
+        case State.UNREADABLE if "check" in status:
             return _unreadable(status["check"])
-        case State.DAMAGED:
+        case State.DAMAGED if "damage" in status:
             return f"{status['damage']}. It cannot restart from this log. Replace it, using an empty directory."
-        case State.UNSAVED:
+        case State.UNSAVED if "snapshot_failure" in status:
             how = "Its log keeps growing. Fix the cause; the next snapshot or a restart clears this warning."
             return f"The last one raised {status['snapshot_failure']}.\n  {how}"
         case State.SKEWED:
             way = "ahead of" if status["skew"] > 0 else "behind"
             return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Synchronize its clock."
-        case State.TLS_FAILED:
+        case State.TLS_FAILED if failure := status.get("tls_failure"):
             how = "Until you repair the files, it may accept revoked keys, and would fail to restart."
-            return f"Loading failed: {printable(status['tls_failure'])}.\n  {how}"
+            return f"Loading failed: {printable(failure)}.\n  {how}"
         case State.MISSING_REVOCATIONS:
             others = ", ".join(report.members_with_more_revocations(node_id))
             return f"It accepts keys that are revoked on {others}. Copy the latest CA file to every member."
@@ -227,7 +231,7 @@ _UNCHECKED = (
 )
 
 
-def check_progress(check: Mapping[str, Any]) -> str:
+def check_progress(check: CheckSection) -> str:
     """Describe the progress of a member's compatibility check, which tests that it can read the stored data.
 
     `check` is the field of that name in the member's status.
@@ -240,7 +244,7 @@ def check_progress(check: Mapping[str, Any]) -> str:
     return f"{progress} It is not ready until the check has finished."
 
 
-def _unreadable(check: Mapping[str, Any]) -> str:
+def _unreadable(check: CheckSection) -> str:
     """List the records that a member cannot read, followed by the remedy."""
     lines = [
         "Its application version cannot read:",
@@ -249,8 +253,6 @@ def _unreadable(check: Mapping[str, Any]) -> str:
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
     if check.get("is_ready_unchecked"):
         lines.append(_UNCHECKED)
-    elif check.get("awaits_peer"):  # sent only by Casty 0.5
-        lines.append("It is not ready yet: another member is still checking whether it can read them.")
     elif not check["is_ready"] and check.get("has_stale_index"):
         lines.append("It is not ready, so stop the deploy, and rename the edited index method.")
     elif not check["is_ready"]:
@@ -260,7 +262,7 @@ def _unreadable(check: Mapping[str, Any]) -> str:
     return "\n  ".join(lines)
 
 
-def _memory_advice(memory: dict[str, Any]) -> str:
+def _memory_advice(memory: MemorySection) -> str:
     """Describe how much memory a member's store uses and how to get more, given `memory` from its status."""
     usage = f"Its store uses {in_units(memory['size'])} of {in_units(memory['limit'])}"
     remedy = "add memory and raise --max-store-size"

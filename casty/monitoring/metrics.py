@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from casty.base.histogram import Histogram
 from casty.cluster.admin import members_of, status
@@ -15,6 +15,7 @@ from casty.cluster.parts import Parts
 from casty.cluster.traffic import class_label, class_statistics
 from casty.monitoring.hosts import summarize_hosts
 from casty.monitoring.indexes import BuildState, parse_indexes
+from casty.node.status import JobStatistics, NodeStatus
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
 from casty.replicated.store import keys as store_keys
@@ -136,7 +137,6 @@ REFUSALS: Final = (
 )
 """Rejection reasons, exported as 0 from the start so that `rate()` sees the first rejection."""
 
-_JOB_STATES: Final = {"waiting": "waiting", "running": "running", "retrying": "paused", "dead": "dead"}
 """Maps each `state` label of the `jobs` metric to its field in a status response."""
 
 _CLASS_METRICS: Final = {
@@ -212,18 +212,18 @@ def count_stored_actors(parts: Parts) -> Counter[type]:
     return stored
 
 
-def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
+def _collect_member(parts: Parts, now: NodeStatus) -> Sample:
     host = parts.raft_host
-    if host.raft is None:
+    if host.raft is None or "check" not in now or "outbox" not in now:
         return {}
     peers = [each for each in members_of(host.raft, parts.node, parts.mesh) if each.node_id != now["node"]]
     return {
         "node_apply_blocked": bool(now["impaired"]),
         "raft_role": {str(role): role is host.raft.role for role in Role},
-        "raft_term": now["term"],
+        "raft_term": now.get("term", 0),
         "raft_has_leader": now["leader"] is not None,
-        "raft_commit_index": now["commit"],
-        "raft_applied_index": now["applied"],
+        "raft_commit_index": now.get("commit", 0),
+        "raft_applied_index": now.get("applied", 0),
         "raft_peer_lag_entries": {peer.node_id: peer.lag for peer in peers if peer.lag is not None},
         "raft_peer_connected": {peer.node_id: peer.is_connected for peer in peers},
         "raft_elections_total": host.notices[Campaigning],
@@ -244,12 +244,12 @@ def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "outbox_age_seconds": now["outbox"]["age"],
         "outbox_dead_letters": now["outbox"]["dead"],
         "timer_overdue_seconds": now["outbox"]["overdue"],
-        "paused": {"*": 0} | {name or "*": 1 for name in now["paused"]},
+        "paused": {"*": 0} | {name or "*": 1 for name in now.get("paused", {})},
         "commit_duration_seconds": host.proposals.durations or Histogram(),
     }
 
 
-def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
+def _collect_distributed(parts: Parts, now: NodeStatus) -> Sample:
     hosting = parts.hosting()
     sample: Sample = {
         "distributed_shards": {name: counts["shards"] for name, counts in hosting.items()},
@@ -263,7 +263,7 @@ def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
     return sample
 
 
-def _collect_indexes(now: Mapping[str, Any]) -> Sample:
+def _collect_indexes(now: NodeStatus) -> Sample:
     if now["role"] != "leader":
         return {}  # only the leader builds indexes, and knows whether a build is stuck
     indexes = parse_indexes(now.get("indexes"))
@@ -274,7 +274,7 @@ def _collect_indexes(now: Mapping[str, Any]) -> Sample:
     }
 
 
-def _collect_archive(now: Mapping[str, Any]) -> Sample:
+def _collect_archive(now: NodeStatus) -> Sample:
     archive = now["archive"]
     if archive is None:
         return {}
@@ -282,20 +282,25 @@ def _collect_archive(now: Mapping[str, Any]) -> Sample:
     return {"archive_age_seconds": archive["age"] or 0.0, "archive_failing": archive["error"] is not None}
 
 
-def _collect_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:
-    states: dict[tuple[str, ...], float] = {
-        (name, state): statistics[field]
-        for name, statistics in classes.items()
-        for state, field in _JOB_STATES.items()
+def _collect_jobs(classes: Mapping[str, JobStatistics]) -> Sample:
+    states: dict[tuple[str, ...], float] = {}
+    for name, statistics in classes.items():
+        states[name, "waiting"] = statistics["waiting"]
+        states[name, "running"] = statistics["running"]
+        states[name, "retrying"] = statistics["paused"]
+        states[name, "dead"] = statistics["dead"]
+    return {
+        "jobs": states,
+        "job_age_seconds": {name: each["age"] for name, each in classes.items()},
+        "job_unattended_seconds": {name: each["unattended"] for name, each in classes.items()},
+        "job_throttled": {name: each["throttled"] for name, each in classes.items()},
+        "job_failing_seconds": {name: each["failing"] for name, each in classes.items()},
+        "job_attempts_total": {name: each["attempts"] for name, each in classes.items()},
+        "job_failures_total": {name: each["failures"] for name, each in classes.items()},
     }
-    sample: Sample = {"jobs": states}
-    for metric in METRICS:
-        if metric.startswith("job_"):
-            sample[metric] = {name: statistics[metric.split("_")[1]] for name, statistics in classes.items()}
-    return sample
 
 
-def _collect_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
+def _collect_disk(parts: Parts, now: NodeStatus) -> Sample:
     if not (space := now.get("space")):
         return {}
     return {

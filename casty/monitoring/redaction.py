@@ -7,10 +7,11 @@ and a field that is added to the status later is hidden by default.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from casty.cluster.probe import NodeHealth
-from casty.monitoring.report import HIDDEN, Report, Status
+from casty.monitoring.report import HIDDEN, Report
+from casty.node.status import NodeStatus
 
 PUBLIC_FIELDS: Final = frozenset(
     {
@@ -43,9 +44,9 @@ PUBLIC_FIELDS: Final = frozenset(
 """The paths of the status fields whose text describes only nodes, resources, classes, types and indexes."""
 
 
-def redact_status(status: Status) -> Status:
+def redact_status(status: NodeStatus) -> NodeStatus:
     """Return a copy of a status in which all text outside `PUBLIC_FIELDS` is replaced with `HIDDEN`."""
-    return {name: _redact(value, name) for name, value in status.items()}
+    return cast("NodeStatus", {name: _redact(value, name) for name, value in status.items()})
 
 
 def redact_report(report: Report) -> Report:
@@ -64,10 +65,10 @@ def _redact(value: object, path: str) -> object:
     if path in PUBLIC_FIELDS:
         return value
     if isinstance(value, dict):
-        fields = cast("dict[str, Any]", value)
+        fields = cast("dict[str, object]", value)
         return {name: _redact(each, f"{path}.{name}") for name, each in fields.items()}
     if isinstance(value, list | tuple):
-        return [_redact(each, path) for each in cast("list[Any]", value)]
+        return [_redact(each, path) for each in cast("list[object]", value)]
     if isinstance(value, str) and value:
         return HIDDEN
     return value

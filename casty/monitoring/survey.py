@@ -6,15 +6,16 @@ import asyncio
 import contextlib
 import dataclasses
 import math
-from typing import Any
+from typing import Any, cast
 
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.hosts import host_ids
-from casty.monitoring.report import Report, Status
+from casty.monitoring.report import Report
 from casty.network.roles import MEMBER
+from casty.node.status import NodeStatus
 from casty.raft.types import NodeId
 from casty.remote.watches import ACTOR as ACTORS_ACTOR
 
@@ -88,9 +89,9 @@ class _Survey:
         self._silent: set[str] = set()
         """Nodes that did not answer. They are not asked again, since each timeout takes seconds."""
 
-    async def statuses(self) -> dict[str, Status | None]:
+    async def statuses(self) -> dict[str, NodeStatus | None]:
         """Return each node's status by node id, with None for a member that does not answer."""
-        answers: dict[str, Status | None] = dict.fromkeys(self._silent)
+        answers: dict[str, NodeStatus | None] = dict.fromkeys(self._silent)
         members = set[str]()
         known = set[str](self._parts.peers())
         if self._parts.node.options.member:
@@ -107,7 +108,7 @@ class _Survey:
         self._silent = {node_id for node_id, status in answers.items() if status is None}
         return {each: answers[each] for each in sorted(answers) if answers[each] or each in members}
 
-    async def _ask(self, node_id: str, via: str, answers: dict[str, Status | None]) -> None:
+    async def _ask(self, node_id: str, via: str, answers: dict[str, NodeStatus | None]) -> None:
         if via == node_id:
             request = {"op": "status"}
         else:
@@ -116,6 +117,6 @@ class _Survey:
             async with asyncio.timeout(ANSWER_SECONDS):
                 answer = await ask_with_retry(self._parts, via, request, ANSWER_SECONDS)
             if answer.get("node") == node_id:
-                answers[node_id] = answer
+                answers[node_id] = cast("NodeStatus", answer)
                 if via != node_id:
                     self.relays[node_id] = via

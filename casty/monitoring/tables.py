@@ -11,19 +11,12 @@ from casty.monitoring.formatting import duration
 from casty.monitoring.hosts import DistributedType
 from casty.monitoring.indexes import IndexReport
 from casty.monitoring.report import RESTORED_INDEX_MIN, Report
+from casty.node.status import JobStatistics, NodeStatus
 
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
 HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
 BACKLOG_NUMBERS = ("WAITING", "SLOTS IN USE")
-JOB_NUMBERS = {
-    "WAITING": "waiting",
-    "RUNNING": "running",
-    "RETRYING": "paused",
-    "AGE": "age",
-    "ATTEMPTS": "attempts",
-    "FAILED": "failures",
-    "DEAD": "dead",
-}
+JOB_NUMBERS = ("WAITING", "RUNNING", "RETRYING", "AGE", "ATTEMPTS", "FAILED", "DEAD")
 HOST_NUMBERS = ("SHARDS", "ACTORS")
 INDEX_NUMBERS = ("BUILT", "ACTORS")
 TOP_NUMBERS = ("MESSAGES", "SIZE")
@@ -31,7 +24,6 @@ NUMERIC_COLUMNS = frozenset(
     (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *INDEX_NUMBERS, *TOP_NUMBERS)
 )
 """The headings of the columns that are aligned to the right."""
-INDEXES = ("commit", "applied", "snapshot")
 
 
 def rows(report: Report) -> list[tuple[str, ...]]:
@@ -52,7 +44,7 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
         if status is None:
             return node_id, role, state, *["-"] * (len(NUMBERS) + 2), member.address or "-"
     assert status is not None, "only members are known without an answer"
-    commit, applied, snapshot = (_index(report, status.get(name)) for name in INDEXES)
+    commit, applied, snapshot = (_index(report, index) for index in _log_indexes(status))
     shown = (
         _number(status.get("term")),
         commit,
@@ -69,31 +61,32 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
     return node_id, role, state, *shown, disk, status.get("version", "-"), status["address"]
 
 
+def _log_indexes(status: NodeStatus) -> tuple[int | None, int | None, int | None]:
+    return status.get("commit"), status.get("applied"), status.get("snapshot")
+
+
 def _number(number: int | None) -> str:
     return f"{number:,}" if number is not None else "-"
 
 
 def _index(report: Report, index: int | None) -> str:
     """Format a log index, omitting leading digits that all the very large indexes in the table share."""
-    indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
+    indexes = (each or 0 for status in report.nodes.values() if status for each in _log_indexes(status))
     starts = {each // 10**9 for each in indexes if each >= RESTORED_INDEX_MIN}
     if index is None or index < RESTORED_INDEX_MIN or len(starts) > 1:
         return _number(index)
     return f"…{index % 10**9:011,}"
 
 
-def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
+def job_rows(classes: Mapping[str, JobStatistics]) -> list[tuple[str, ...]]:
     """Return the jobs table: a header row, then one row per job class."""
-
-    def cell(statistics: Mapping[str, Any], key: str) -> str:
-        if key != "age":
-            return _number(statistics[key])
-        if statistics["waiting"] + statistics["running"] + statistics["paused"]:
-            return duration(statistics[key])
-        return "-"
-
-    lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
-    return [("CLASS", *JOB_NUMBERS), *lines]
+    lines: list[tuple[str, ...]] = [("CLASS", *JOB_NUMBERS)]
+    for name, statistics in classes.items():
+        unfinished = (statistics["waiting"], statistics["running"], statistics["paused"])
+        totals = (statistics["attempts"], statistics["failures"], statistics["dead"])
+        age = duration(statistics["age"]) if any(unfinished) else "-"
+        lines.append((name, *map(_number, unfinished), age, *map(_number, totals)))
+    return lines
 
 
 def host_rows(types: Mapping[str, DistributedType]) -> list[tuple[str, ...]]:

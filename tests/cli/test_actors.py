@@ -32,6 +32,7 @@ from casty.values.packing import extension, pack
 from casty.values.registry import TypeRegistry
 from casty.values.value_codec import CodecMode, ValueCodec
 from tests.cli.page import COMMAND
+from tests.cli.test_report import status_json
 from tests.support import DOCS
 
 pytestmark = pytest.mark.extended
@@ -285,7 +286,7 @@ async def test_the_status_says_when_the_outbox_needs_attention(system: Distribut
     async def status() -> str:
         report = await fetch_report(system)
         text = format_report(report, "")
-        assert report.summary()["outbox"]["needs_attention"] == ("attention" in text)
+        assert status_json(report)["outbox"]["needs_attention"] == ("attention" in text)
         return text
 
     assert "outbox" not in await status()

@@ -31,6 +31,7 @@ from casty.replicated.jobs.queue_view import OLDEST_MAX
 from casty.testing import Cluster
 from tests.cli.page import COMMAND
 from tests.cli.test_actors import EVIL, casty
+from tests.cli.test_report import status_json
 from tests.monitoring.test_metrics import scrape
 from tests.replicated.inside import store_of
 from tests.support import DOCS
@@ -158,7 +159,7 @@ async def findings(system: DistributedActorSystem) -> list[str]:
     report = await fetch_report(system)
     found = [line for line in format_report(report, "").splitlines() if "shop:" in line and "casty" not in line]
     assert report.exit_status == 0
-    assert len(found) == sum(each["needs_attention"] for each in report.summary()["jobs"].values())
+    assert len(found) == sum(each["needs_attention"] for each in status_json(report)["jobs"].values())
     return found
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -24,11 +25,13 @@ def rows(*voters: str, learner: str = "", lost: str = "", away: str = "") -> lis
     ]
 
 
-def answer(node_id: str, members: list[list[Any]], leader: str | None = "n1", **more: Any) -> dict[str, Any]:
+def answer(node_id: str, members: list[list[Any]], leader: str | None = "n1", **more: Any) -> Any:
+    """Return the part of a node's status that these tests need, untyped as it comes from the network."""
     return {
         "node": node_id,
         "address": f"{node_id}:1",
         "disk": True,
+        "memory": {},
         "failure": None,
         "leader": leader,
         "role": "leader" if node_id == leader else "follower",
@@ -46,6 +49,11 @@ def cluster(*names: str, members: list[list[Any]] | None = None, **away: None) -
     """Return the status responses of a cluster led by n1. Keyword arguments name unreachable members."""
     listed = members if members is not None else rows(*names, *away)
     return dict(sorted({**{name: answer(name, listed) for name in names}, **away}.items()))
+
+
+def status_json(report: Report) -> Any:
+    """Return what a script reads from `casty status --json`."""
+    return json.loads(json.dumps(report.summary(), default=bytes.hex))
 
 
 def text(report: Report) -> str:

@@ -20,6 +20,7 @@ from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.archive.test_archiver import URL, setup_notes, status_of, write
 from tests.cli import test_report
+from tests.cli.test_report import status_json
 from tests.cluster.harness import BOUND, node, until
 from tests.monitoring.test_http import get
 from tests.monitoring.test_metrics import scrape
@@ -64,7 +65,7 @@ async def test_an_outage_is_visible_until_it_ends_and_does_not_stop_a_deploy(
     assert report.exit_status == 1
     assert report.can_continue_deploy(leader)
     assert f"The archive is failing. {leader} reports: the bucket is down" in format_report(report, "")
-    assert report.summary()["archive"]["errors"] == {leader: "the bucket is down"}
+    assert status_json(report)["archive"]["errors"] == {leader: "the bucket is down"}
     for node_id in ("n1", "n2", "n3"):
         metrics = await cluster.run_on(node_id, archive_metrics)
         assert metrics["archive_failing"] == (node_id == leader)
@@ -119,7 +120,7 @@ def test_status_diagnoses_the_archive_and_lets_a_deploy_continue(
     report = report_with(**archives)
     assert expected in format_report(report, "")
     assert report.exit_status == exit_status
-    assert report.summary()["archive"]["needs_attention"] == bool(exit_status)
+    assert status_json(report)["archive"]["needs_attention"] == bool(exit_status)
     assert report.can_continue_deploy("n2")
 
 
@@ -127,20 +128,20 @@ def test_status_offers_only_the_leaders_take_over_command() -> None:
     follower = FOLLOWER | {"error": "replaced too", "needs_take_over": True}
     report = report_with(n1=REPLACED, n2=follower, n3=follower)
     assert "replaced too" not in format_report(report, "")
-    assert list(report.summary()["archive"]["errors"]) == ["n1", "n2", "n3"]
+    assert list(status_json(report)["archive"]["errors"]) == ["n1", "n2", "n3"]
 
 
 def test_status_does_not_mention_an_archive_if_no_member_has_one() -> None:
     report = report_with(n1=None)
     assert "archive" not in format_report(report, "").lower()
-    assert report.summary()["archive"] is None
+    assert status_json(report)["archive"] is None
     assert report.exit_status == 0
 
 
 def test_a_member_that_does_not_answer_is_not_said_to_lack_the_archive() -> None:
     report = report_with(n1=LEADER, n2=FOLLOWER)
     report.nodes["n3"] = None
-    assert report.summary()["archive"]["unconfigured"] == []
+    assert status_json(report)["archive"]["unconfigured"] == []
 
 
 @pytest.mark.extended

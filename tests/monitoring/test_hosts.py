@@ -23,6 +23,7 @@ from casty.monitoring.report import Report
 from casty.testing import Cluster
 from casty.types import Lease
 from tests.cli import test_report
+from tests.cli.test_report import status_json
 from tests.cluster.harness import BOUND, node, until
 from tests.monitoring.test_metrics import scrape
 from tests.monitoring.test_redaction import KEY, paths_with_key
@@ -61,7 +62,7 @@ async def distributed_metrics(system: DistributedActorSystem) -> dict[str, float
 
 async def room_status(system: DistributedActorSystem) -> dict[str, Any]:
     """Return the section of `casty status --json` for the distributed actor type "room"."""
-    summary = json.loads(json.dumps((await fetch_report(system)).summary(), default=bytes.hex))
+    summary = status_json(await fetch_report(system))
     status: dict[str, Any] = summary["distributed"]["room"]
     return status
 
@@ -149,7 +150,7 @@ def test_a_leader_of_version_0_4_reports_no_distributed_types() -> None:
     nodes = test_report.cluster("n1", "n2", "n3")
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
     report = Report(nodes)
-    assert (report.summary()["distributed"], report.exit_status) == ({}, 0)
+    assert (status_json(report)["distributed"], report.exit_status) == ({}, 0)
     assert "TYPE" not in format_report(report, "")
 
 
@@ -157,7 +158,7 @@ def test_a_type_that_a_member_declares_without_getting_a_lease_is_unhosted() -> 
     nodes = test_report.cluster("n1", "n2", "n3")
     nodes["n1"] |= {"shards": {}, "hosting": {}}
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
-    assert Report(nodes).summary()["distributed"]["room"]["unhosted"] == 256
+    assert status_json(Report(nodes))["distributed"]["room"]["unhosted"] == 256
 
 
 def maps(keys: list[str], values: st.SearchStrategy[object]) -> st.SearchStrategy[object]:

@@ -119,8 +119,8 @@ async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -
 
 
 def test_redaction_hides_text_in_unknown_status_fields() -> None:
-    status = {"node": "n1", "new": [{"node": KEY, "count": 1, "error": ""}]}
-    assert redact_status(status) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
+    status: Any = {"node": "n1", "new": [{"node": KEY, "count": 1, "error": ""}]}
+    assert dict(redact_status(status)) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
 
 
 @pytest.mark.real_time

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple, cast
 
 from casty.base.text import clipped, printable
 from casty.cli.admin.progress import run_scan
@@ -21,8 +21,10 @@ from casty.errors import (
 from casty.monitoring.diagnosis import outbox_summary
 from casty.monitoring.formatting import counted, duration
 from casty.monitoring.jobs import job_warnings
+from casty.monitoring.json_output import JobClassOutput, JobsOutput, ListedJob, ListedLetter
 from casty.monitoring.tables import backlog_rows, job_rows, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
+from casty.node.status import JobStatistics, OutboxSection
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.protocol.replies import display_error
 from casty.replicated.server.admin_service import Message
@@ -87,12 +89,16 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
     name = arguments.name
     options = arguments.options
     answer = await ask(system, {"op": "jobs", "class": name}, arguments.timeout)
-    classes = answer["classes"]
+    classes: dict[str, JobStatistics] = answer["classes"]
     if name is None:
-        _print({"classes": classes}, lambda _: _class_lines(classes, options), arguments)
+        _print(JobsOutput(classes=classes), lambda _: _class_lines(classes, options), arguments)
     elif name in classes:
-        lists = {key: list(map(_decoded, answer[key])) for key in ("jobs", "letters")}
-        one = {"classes": {name: classes[name]}, "backlogs": answer.get("backlogs", []), **lists}
+        one = JobClassOutput(
+            classes={name: classes[name]},
+            backlogs=answer.get("backlogs", []),
+            jobs=[cast("ListedJob", _decoded(job)) for job in answer["jobs"]],
+            letters=[cast("ListedLetter", _decoded(letter)) for letter in answer["letters"]],
+        )
         _print(one, lambda _: _job_lines(one, name, options), arguments)
     else:
         known = printable(", ".join(classes)) or "none"
@@ -101,7 +107,7 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
         )
 
 
-def _print(answer: Message, lines: Callable[[Message], Iterator[Block]], arguments: argparse.Namespace) -> None:
+def _print[T](answer: T, lines: Callable[[T], Iterator[Block]], arguments: argparse.Namespace) -> None:
     if arguments.json:
         print(json.dumps(answer))
     else:
@@ -221,7 +227,7 @@ def _top_lines(top: Message) -> Iterator[Block]:
 
 
 def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
-    yield outbox_summary(outbox)
+    yield outbox_summary(cast("OutboxSection", outbox))
     if outbox["channels"]:
         yield from ("", "Waiting messages (the oldest for each sender and receiver):")
     for item in outbox["channels"]:
@@ -242,7 +248,7 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
     yield from _letter_lines(outbox["letters"], outbox["dead"], "outbox", options)
 
 
-def _letter_lines(letters: list[Message], count: int, action: str, options: str) -> Iterator[str]:
+def _letter_lines(letters: list[ListedLetter], count: int, action: str, options: str) -> Iterator[str]:
     if not letters:
         return
     yield from ("", "Dead letters:")
@@ -254,7 +260,7 @@ def _letter_lines(letters: list[Message], count: int, action: str, options: str)
     yield from (f"  casty actors {action} --{op} ID{options}" for op in ("retry", "drop"))
 
 
-def _class_lines(classes: Message, options: str) -> Iterator[Block]:
+def _class_lines(classes: Mapping[str, JobStatistics], options: str) -> Iterator[Block]:
     if not classes:
         yield "No jobs have been enqueued yet."
         return
@@ -266,7 +272,7 @@ def _class_lines(classes: Message, options: str) -> Iterator[Block]:
     )
 
 
-def _statistics_lines(classes: Message) -> Iterator[Block]:
+def _statistics_lines(classes: Mapping[str, JobStatistics]) -> Iterator[Block]:
     yield TextTable(job_rows(classes))
     findings = [text for name, stats in classes.items() for text in job_warnings(name, stats)]
     findings += [f"{name} is at its rate limit." for name, stats in classes.items() if stats.get("throttled")]
@@ -274,7 +280,7 @@ def _statistics_lines(classes: Message) -> Iterator[Block]:
         yield from ("", *findings)
 
 
-def _job_lines(answer: Message, name: str, options: str) -> Iterator[Block]:
+def _job_lines(answer: JobClassOutput, name: str, options: str) -> Iterator[Block]:
     stats = answer["classes"][name]
     jobs = answer["jobs"]
     yield from _statistics_lines(answer["classes"])
@@ -292,18 +298,18 @@ def _job_lines(answer: Message, name: str, options: str) -> Iterator[Block]:
     yield from _letter_lines(answer["letters"], stats["dead"], "jobs", options)
 
 
-def _open_job_lines(job: Message) -> Iterator[str]:
+def _open_job_lines(job: ListedJob) -> Iterator[str]:
     state = f"{job_status(job)}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
     yield f"  {job['id']}  {_route(job)}, {state}"
     yield f"    {clipped(job['message'])}"
-    for field in ("key", "progress"):
-        if job.get(field) is not None:
-            yield f"    {field}: {clipped(job[field])}"
+    for field, text in (("key", job["key"]), ("progress", job["progress"])):
+        if text is not None:
+            yield f"    {field}: {clipped(text)}"
     if job["error"]:
         yield f"    {job['error']}"
 
 
-def _route(item: Message) -> str:
+def _route(item: Mapping[str, object]) -> str:
     if "job_id" in item:
         return f"job {item['job_id']} of {item['sender']}"
     return f"from {item['sender']} to {item['receiver']}"

@@ -6,7 +6,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from rich.progress import (
     BarColumn,
@@ -27,6 +27,7 @@ from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, NotExecutedError
 from casty.log.calls.log_service import checked
+from casty.node.status import NodeStatus
 from casty.replicated.protocol.requests import ACTOR
 
 REDRAW_SECONDS = 0.2
@@ -131,17 +132,21 @@ def _new_display(*, has_bar: bool) -> Progress:
     )
 
 
-def snapshot_progress(status: dict[str, Any], index: int) -> str:
+def snapshot_progress(status: NodeStatus | None, index: int) -> str:
     """Describe a member's progress toward a snapshot that includes entry `index`. Empty if there is none."""
-    written = status.get("progress", {}).get("snapshot")
+    if status is None:
+        return ""
+    written = status["progress"]["snapshot"] if "progress" in status else 0
     if written:
         return f"{status['node']} is taking a snapshot: {written:,} bytes"
-    if status.get("applied", index) < index:
+    if "applied" in status and status["applied"] < index:
         return f"{status['node']} has {index - status['applied']:,} entries left to apply"
     return ""
 
 
-async def run_scan(system: DistributedActorSystem, op: str, seconds: float) -> dict[str, Any]:
+async def run_scan(
+    system: DistributedActorSystem, op: Literal["erase", "top"], seconds: float
+) -> dict[str, Any]:
     """Run an operation for which the leader scans its store, and return the response.
 
     Raises NotExecutedError after `seconds` without progress.
@@ -164,7 +169,9 @@ async def run_scan(system: DistributedActorSystem, op: str, seconds: float) -> d
     async def poll() -> object:
         nonlocal is_scanning
         status = await status_of(parts.remote, parts.raft_host.cluster.leader_id)
-        keys = status.get("progress", {}).get(op)
+        if status is None or "progress" not in status:
+            return None
+        keys = status["progress"][op]
         if not keys or failures > SCAN_RESTARTS_MAX:
             return None
         is_scanning = True

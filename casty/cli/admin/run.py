@@ -28,7 +28,8 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.diagnosis import several_clusters
-from casty.monitoring.report import Report, Status
+from casty.monitoring.report import Report
+from casty.node.status import NodeStatus
 
 FIND_ATTEMPTS = 5
 """Maximum number of one-second attempts to reach a node. The command gives up early if all seeds refuse."""
@@ -135,7 +136,7 @@ async def _report_clusters(arguments: argparse.Namespace, settings: Settings, se
 
     Each seed needs its own connection, because a non-member node binds to one cluster (spec CLIENT-1).
     """
-    nodes: dict[str, Status | None] = {}
+    nodes: dict[str, NodeStatus | None] = {}
     for seed in seeds:
         async with _client(arguments, settings, [seed]) as system:
             await _find(system, 1)

@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from casty.base.platform import absolute
 from casty.cli.child import temporary_folder
@@ -21,7 +20,7 @@ from casty.cli.console import complain
 from casty.cli.demo.bank import ACCOUNTS, OPENING_BALANCE, Audit, Auditor, Compact, Statement
 from casty.cli.demo.load import MAIL_FAILURES, Load
 from casty.cli.demo.view import LiveView, Row, View, open_view
-from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
+from casty.cli.dev.cluster import CommandError, HttpStatus, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.node import event_loop, signals
 from casty.cli.output import say
@@ -125,7 +124,7 @@ class _Demo:
         self._folder = folder
         self._view = view
         self._load = Load(system)
-        self._statuses: dict[str, dict[str, Any]] = {}
+        self._statuses: dict[str, HttpStatus] = {}
         self._leaders: list[str] = []
         self._pause = PAUSE if isinstance(view, LiveView) else 0.0
 
@@ -188,7 +187,7 @@ class _Demo:
             await self._compact()
         await _start(self._cluster, [node], self._folder, self._view)
         await self._until(lambda: self._has_caught_up(victim), f"{victim} to catch up")
-        base = self._statuses[victim]["snapshot"]
+        base = self._statuses[victim].get("snapshot", 0)
         if compact and base == 0:
             raise DemoFailedError(f"{victim} caught up, but not through a snapshot")
         description = f"{victim} {how}"
@@ -301,25 +300,27 @@ class _Demo:
         status = self._statuses.get(node_id)
         if status is None:
             return Row(node_id, "starting")
-        if status["state"] == "fresh" and status["role"] == "follower":
+        if status.get("state") == "fresh" and status.get("role") == "follower":
             return Row(node_id, "waiting")
-        stats = (status[name] for name in ("term", "commit", "applied", "snapshot"))
-        return Row(node_id, status["role"], *stats)
+        stats = (status.get("term"), status.get("commit"), status.get("applied"), status.get("snapshot"))
+        return Row(node_id, status.get("role", "none"), *stats)
 
     def _leader(self) -> str | None:
         """Return the node that claims leadership in the highest term, if any."""
-        leading = [(s["term"], node_id) for node_id, s in self._statuses.items() if s["role"] == "leader"]
+        leading = [
+            (s.get("term", 0), node_id) for node_id, s in self._statuses.items() if s.get("role") == "leader"
+        ]
         return max(leading)[1] if leading else None
 
     def _term(self) -> int:
-        return max(int(status["term"]) for status in self._statuses.values())
+        return max(status.get("term", 0) for status in self._statuses.values())
 
     def _has_caught_up(self, node_id: str) -> bool:
         if node_id not in self._statuses or self._leader() is None:
             return False
-        mine = self._statuses[node_id]
+        applied = self._statuses[node_id].get("applied", 0)
         leader = self._statuses[self._leader() or node_id]
-        return bool(mine["applied"] > 0 and leader["commit"] - mine["applied"] <= 200)
+        return applied > 0 and leader.get("commit", 0) - applied <= 200
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:

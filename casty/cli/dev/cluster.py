@@ -14,13 +14,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypedDict
 
 from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 from casty.cli.dev import breakpoints
 from casty.cli.supervisor import GRACE_PERIOD, SIGKILL, STOP_SECONDS
+from casty.node.status import RaftFields
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
@@ -32,6 +33,19 @@ SLOW_START_SECONDS: Final = 10.0
 POLL_SECONDS: Final = 0.1
 _UNREADABLE_WARNING: Final = re.compile(r" WARNING n\d+ (?:is not ready: this version )?(cannot read .*)")
 """Matches the compatibility check's log line about unreadable records, which is the same on every node."""
+
+
+class _Health(TypedDict):
+    is_ready: bool
+    reason: str
+
+
+class HttpStatus(RaftFields, total=False):
+    """The keys of a node's `/status` page that a local cluster reads. A starting node has only `health`."""
+
+    health: _Health
+    role: str
+    members: list[object]
 
 
 class CommandError(Exception):
@@ -75,20 +89,20 @@ class LocalNode:
         """The id of the node's most recent process."""
         return self.child.pid if self.child is not None else None
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> HttpStatus:
         """Fetch the node's status over HTTP, or return an empty dict if it does not respond."""
         return await run_in_thread(self._status) if self.runs else {}
 
     async def is_ready(self) -> bool:
         return _is_ready(await self.status())
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> HttpStatus:
         try:
             with contextlib.closing(
                 http.client.HTTPConnection("127.0.0.1", self.http, timeout=2)
             ) as connection:
                 connection.request("GET", "/status")
-                answer: dict[str, Any] = json.load(connection.getresponse())
+                answer: HttpStatus = json.load(connection.getresponse())
                 return answer
         except (OSError, ValueError, http.client.HTTPException):
             return {}
@@ -203,7 +217,7 @@ class LocalCluster:
                 if _has_failed_check(status):
                     raise IncompatibleCodeError("the compatibility check has refused this code")
                 if not node.runs or asyncio.get_running_loop().time() > end:
-                    reason = status.get("health", {}).get("reason", "it is not responding")
+                    reason = status["health"]["reason"] if "health" in status else "it is not responding"
                     raise CommandError(f"{node.name} is not ready: {reason}")
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
@@ -287,13 +301,13 @@ class LocalCluster:
         await asyncio.gather(*(node.child.end() for node in self.nodes if node.child is not None))
 
 
-def _is_ready(status: dict[str, Any]) -> bool:
-    return bool(status.get("health", {}).get("is_ready"))
+def _is_ready(status: HttpStatus) -> bool:
+    return "health" in status and status["health"]["is_ready"]
 
 
-def _has_failed_check(status: dict[str, Any]) -> bool:
-    check = status.get("check", {})
-    return bool(check.get("unreadable")) and not check["is_ready"]
+def _has_failed_check(status: HttpStatus) -> bool:
+    check = status.get("check")
+    return check is not None and check["unreadable"] > 0 and not check["is_ready"]
 
 
 def _describe_exit(status: int) -> str:

@@ -17,7 +17,7 @@ import logging
 from collections import deque
 from itertools import accumulate
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from casty.base import platform
 from casty.base.limited_logger import LimitedLogger
@@ -34,6 +34,7 @@ from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.node.node import Node
+from casty.node.status import DiskFields, SpaceSection
 from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.quorum import majority
@@ -178,14 +179,21 @@ class DiskQuota(MeshObserver):
             sizes = f"{in_units(space.free)} are free, and its reserve is {in_units(space.reserve)}"
             self._log.log(level, f"the disk of {self._node.known_as} is {state}: {sizes}", key=("space", state))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> DiskFields:
         """Return the "space" and "fsync" fields of the node's status."""
         space = self.space
         writer = self._log_storage.writer
-        usage = None
+        usage: SpaceSection | None = None
         if space is not None:
-            states = {"is_low": space.room < space.warning, "is_full": space.room < 0}
-            usage = {**space._asdict(), "reserve": space.reserve, **states}
+            usage = {
+                "free": space.free,
+                "total": space.total,
+                "log": space.log,
+                "snapshot": space.snapshot,
+                "reserve": space.reserve,
+                "is_low": space.room < space.warning,
+                "is_full": space.room < 0,
+            }
         slowest_fsync = None
         if writer is not None:
             slowest_fsync = max(writer.slowest, *self._slowest)

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Final
 
 from casty.base.sorted_map import OrderedMap, end_of
+from casty.node.status import OutboxCounts
 from casty.raft.types import Millis
 from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, job_statistics
@@ -242,7 +243,7 @@ def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
     return value if len(value) <= limit else len(value)
 
 
-def outbox_counts(data: OrderedMap) -> Report:
+def outbox_counts(data: OrderedMap) -> OutboxCounts:
     """Count outbox messages, timers and dead letters, without reading them."""
     return {
         "waiting": data.count(OUTBOX),

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.sorted_map import OrderedMap, end_of
+from casty.node.status import JobStatistics
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.fair_queue import COUNT_BYTES, KeyState
@@ -90,7 +91,7 @@ class StoredQueue:
     def revision_in(row: bytes) -> bytes:
         return cast("bytes", unpack(split_row(row)[0]))
 
-    def statistics(self, now: int) -> dict[str, Any]:
+    def statistics(self, now: int) -> JobStatistics:
         """Return the queue's statistics (spec REPLICA-12). `now` is the log's time in milliseconds."""
         counts = self._value("counts")
         states = self._oldest_and_started()
@@ -106,7 +107,9 @@ class StoredQueue:
             return max(0, now - min(times, default=now)) / 1000
 
         return {
-            **{phase: counts[phase] for phase in ("waiting", "running", "paused")},
+            "waiting": counts["waiting"],
+            "running": counts["running"],
+            "paused": counts["paused"],
             "dead": self._data.count(store_keys.prefix_of(DEAD, self.address)),
             "attempts": self._value("attempts"),
             "failures": self._value("failures"),
@@ -262,6 +265,6 @@ def _decoded(row: bytes) -> list[Any]:
     return [unpack(part) for part in split_row(row)]
 
 
-def job_statistics(data: OrderedMap, now: int) -> dict[str, dict[str, Any]]:
+def job_statistics(data: OrderedMap, now: int) -> dict[str, JobStatistics]:
     """Return the statistics of every job queue, keyed by the wire name of its job class."""
     return {queue.name: queue.statistics(now) for queue in StoredQueue.all_in(data)}

@@ -7,7 +7,7 @@ a majority, because a member with a full disk can wait, but one that runs out of
 from __future__ import annotations
 
 import logging
-from typing import Any, Final
+from typing import Final
 
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -19,6 +19,7 @@ from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
 from casty.node.endpoint import TICK_SECONDS
 from casty.node.node import Node
+from casty.node.status import MemorySection
 from casty.raft.types import ServerId
 from casty.replicated.store.memory import StoreMemory
 from casty.replicated.store.state_machine import Store
@@ -80,9 +81,9 @@ class MemoryQuota(MeshObserver):
             )
             self._log.log(level, text, key=("store", state))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MemorySection:
         """Return the "memory" section of the node's status."""
-        return self.memory.status()
+        return {**self.memory.status(), "refusing": str(self.refusing or "")}
 
     def is_reached(self, data: OrderedMap) -> bool:
         """Return whether `data` fills the memory of any member, so that `refusal` must be consulted."""

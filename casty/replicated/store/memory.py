@@ -6,10 +6,11 @@ waiting might never end. The member then keeps applying the log, and reports a l
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from casty.base.sorted_map import OrderedMap
 from casty.log.host import RaftHost
+from casty.node.status import MemoryUsage
 from casty.replicated.store.state_machine import Store
 
 WARNING_SHARE: Final = 0.8
@@ -87,8 +88,8 @@ class StoreMemory:
         """Return the total size that `data` can reach without another snapshot."""
         return data.stored_bytes + changes_limit(data, self.limit)
 
-    def status(self) -> dict[str, Any]:
-        """Return the "memory" section of the node's status."""
+    def status(self) -> MemoryUsage:
+        """Return the store's memory usage, for the node's status."""
         data = self._store.data
         obstacle = self.obstacle()
         size = data.size + data.index_bytes

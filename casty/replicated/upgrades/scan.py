@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 from zlib import crc32
 
 from casty.base.sorted_map import KEY_BYTES, OrderedMap, SortedMap, end_of
+from casty.node.status import Finding
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
@@ -251,7 +252,7 @@ def _both_ends(data: OrderedMap, start: bytes, stop: bytes, count: int) -> list[
     return sorted(items.items())
 
 
-def describe_unreadable(finding: Mapping[str, Any]) -> str:
+def describe_unreadable(finding: Finding) -> str:
     """Describe a group of unreadable records, for example "2 of the actors of 'order' (Order): ..."."""
     owner = repr(finding["name"])
     if finding["class"]:

@@ -43,14 +43,17 @@ async def test_erasure_waits_for_a_removed_file_that_is_open(cluster: Cluster) -
     status, text = await casty_erase(system, 10)
     assert (status, holders(cluster)) == (75, set())
     assert ".snap (removed, but still open)" in text
-    before = disks.status()["space"]["free"]
+    before = disks.status()["space"]
+    assert before is not None
 
     async def release(_: DistributedActorSystem) -> None:
         reader.release()
 
     await cluster.run_on("n1", release)
     await asyncio.sleep(2)
-    assert disks.status()["space"]["free"] - before > ORDERS * len(PADDING) / 2
+    after = disks.status()["space"]
+    assert after is not None
+    assert after["free"] - before["free"] > ORDERS * len(PADDING) / 2
     assert (await casty_erase(system))[0] == 0
 
 

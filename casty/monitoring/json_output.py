@@ -1,0 +1,134 @@
+"""The types of what `casty status --json` and `casty actors jobs --json` print.
+
+The keys that `docs/operations/status.md` lists are public: a minor release may add one, but not change one.
+"""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict
+
+from casty.node.status import JobStatistics, NodeStatus, OutboxSection
+
+
+class Summary(TypedDict):
+    """What the summaries of all parts of a cluster have in common."""
+
+    needs_attention: bool
+
+
+class OutboxSummary(OutboxSection, Summary):
+    """The state of the outbox, which needs attention if it is late or has dead letters."""
+
+
+class JobSummary(JobStatistics, Summary):
+    """The state of a job class, which needs attention if it has no worker, or its jobs fail."""
+
+
+class HostSummary(TypedDict):
+    """The JSON form of `hosts.Host`."""
+
+    state: str
+    shards: int
+    actors: int | None
+
+
+class DistributedSummary(Summary):
+    """The JSON form of `hosts.DistributedType`."""
+
+    hosts: dict[str, HostSummary]
+    unhosted: int
+
+
+class IndexSummary(Summary):
+    """The JSON form of `indexes.IndexReport`."""
+
+    state: str
+    percent: int
+    done: int
+    total: int
+    actor: str
+    reason: str
+
+
+class ArchiveSummary(Summary):
+    """The JSON form of `archive.ArchiveReport`."""
+
+    age: float | None
+    chain: str | None
+    needs_take_over: bool
+    days: int
+    errors: dict[str, str]
+    unconfigured: list[str]
+
+
+class StatusOutput(TypedDict):
+    """The output of `casty status --json`. With several clusters, all but `clusters` and `nodes` are None."""
+
+    leader: str | None
+    spare: int | None
+    problems: dict[str, str] | None
+    outbox: OutboxSummary | None
+    jobs: dict[str, JobSummary] | None
+    paused: dict[str, str] | None
+    distributed: dict[str, DistributedSummary] | None
+    indexes: dict[str, IndexSummary] | None
+    archive: ArchiveSummary | None
+    clusters: int
+    nodes: dict[str, NodeStatus | None]
+    """Each node's internal record, which is not public."""
+
+
+class ListedBacklog(TypedDict):
+    """The waiting jobs of one key, and the concurrency slots that the key is using."""
+
+    key: str
+    waiting: int
+    slots: int
+
+
+class ListedMessage(TypedDict):
+    """What a listed job and a listed dead letter have in common."""
+
+    id: str
+    time: str
+    """When the job was enqueued or the message failed, in ISO 8601."""
+    message: str
+    sender: str
+    error: str
+
+
+class ListedLetter(ListedMessage):
+    """A dead letter: a message or job that has failed permanently."""
+
+    receiver: str
+    job_id: NotRequired[str]
+
+
+_JobClass = TypedDict("_JobClass", {"class": str})  # A keyword cannot be declared in a class body.
+
+
+class ListedJob(ListedMessage, _JobClass):
+    """An unfinished job (spec REPLICA-12)."""
+
+    job_id: str
+    key: str
+    phase: str
+    reason: str | None
+    """What the job is waiting for: a key of `values.WAIT_REASONS`."""
+    progress: str | None
+    attempts: int
+    age: float
+
+
+class JobsOutput(TypedDict):
+    """The output of `casty actors jobs --json`."""
+
+    classes: dict[str, JobStatistics]
+
+
+class JobClassOutput(JobsOutput):
+    """The output of `casty actors jobs CLASS --json`."""
+
+    backlogs: list[ListedBacklog]
+    jobs: list[ListedJob]
+    letters: list[ListedLetter]
