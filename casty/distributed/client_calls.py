@@ -21,7 +21,7 @@ from casty.errors import ApplicationError, CastyError, NotSentError, ResultLostE
 from casty.network.admission import internal_message_error
 from casty.node.node import Node
 from casty.remote.ask_errors import add_context
-from casty.values.application_errors import text_only, text_only_warning
+from casty.serialization.application_errors import text_only, text_only_warning
 
 logger = logger_of(__name__)
 

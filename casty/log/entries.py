@@ -13,7 +13,7 @@ from typing import Final
 
 from casty.errors import MessageTooLargeError
 from casty.raft.types import Entry, EntryKind, Index
-from casty.values.packing import ScalarReader, broken_rule, unpack
+from casty.serialization.packing import ScalarReader, broken_rule, unpack
 from casty.wire.frames import TOO_LARGE_ADVICE
 
 MARK: Final = b"\xc1"

@@ -29,7 +29,7 @@ from casty.log.members.schemas import MemberSchemas
 from casty.node.node import Node
 from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import EntryKind
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 
 type Done = Callable[[CastyError | None], None]
 """Completion callback of a proposal. It receives None once the command is applied, or an error."""

@@ -13,11 +13,11 @@ from casty.base import _protocol as p
 from casty.base.text import printable
 from casty.replicated.protocol.job_messages import HANDLE_TYPE
 from casty.replicated.store.keys import TIMER_TYPE, id_of
-from casty.values.application_errors import ERROR_TYPE
-from casty.values.dataclass_codec import OPTIONAL
-from casty.values.extensions import DECODERS
-from casty.values.packing import is_array, is_map, unpack
-from casty.values.records import LOOSE, UNSET
+from casty.serialization.application_errors import ERROR_TYPE
+from casty.serialization.dataclass_codec import OPTIONAL
+from casty.serialization.extensions import DECODERS
+from casty.serialization.packing import is_array, is_map, unpack
+from casty.serialization.records import LOOSE, UNSET
 
 LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. Later times are clamped to it for display."""

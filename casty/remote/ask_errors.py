@@ -25,7 +25,7 @@ from casty.errors import (
     UnknownTypeError,
 )
 from casty.raft.types import NodeId
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 from casty.wire.messages import AskResponse
 
 _NOT_EXECUTED: Final = {

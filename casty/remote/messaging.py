@@ -46,7 +46,7 @@ from casty.remote.lookup import Lookups
 from casty.remote.name_collisions import CollisionGossip
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
-from casty.values.application_errors import text_only, text_only_warning
+from casty.serialization.application_errors import text_only, text_only_warning
 from casty.wire.messages import (
     ActorMessage,
     AskRequest,

@@ -14,7 +14,7 @@ from casty.replicated.protocol.job_messages import PREFIX, STATUS, Status
 from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.pending import View
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 
 SETTLE_SECONDS: Final = TICK_SECONDS + 0.05
 """Time for the members to exchange their clock readings after a jump."""

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from casty.actor import ActorRef
+from casty.serialization.value_codec import copy_value
 from casty.system import ActorSystem
-from casty.values.value_codec import copy_value
 
 
 class CopyingActorSystem(ActorSystem):

@@ -27,8 +27,8 @@ from casty.replicated.protocol.requests import OK, SESSION_BYTES, OutcomeCallbac
 from casty.replicated.store.keys import REPLIES
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
+from casty.serialization.packing import unpack
 from casty.testing.history import Call, History
-from casty.values.packing import unpack
 
 
 def wrap(owner: object, method: str, wrapper: Callable[..., object]) -> None:

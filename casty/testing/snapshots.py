@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Final, cast
 
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 
 
 def are_equal(one: bytes, other: bytes) -> bool:

@@ -15,8 +15,8 @@ from casty.base.text import packable, shown
 from casty.errors import ProtocolError, SerializationError
 from casty.raft.messages import Message as RaftMessage
 from casty.raft.types import Boot, ClusterId, NodeId, StoreId
-from casty.values.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map, unpack
-from casty.values.value_codec import ValueCodec
+from casty.serialization.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map, unpack
+from casty.serialization.value_codec import ValueCodec
 from casty.wire.frames import Frame, encode_frame
 from casty.wire.raft_codec import decode_raft, encode_raft
 from casty.wire.schema import (

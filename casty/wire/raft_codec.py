@@ -30,7 +30,7 @@ from casty.raft.messages import (
     VoteResponse,
 )
 from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId, Term
-from casty.values.packing import is_array, is_map, pack
+from casty.serialization.packing import is_array, is_map, pack
 from casty.wire.schema import (
     Shape,
     acceptor,

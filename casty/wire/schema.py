@@ -10,7 +10,7 @@ from casty.base import _protocol as p
 from casty.base._protocol import Field
 from casty.base.text import shown
 from casty.errors import ProtocolError
-from casty.values.packing import (
+from casty.serialization.packing import (
     NestingError,
     broken_rule,
     check_msgpack,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from casty.errors import UnusableStorageError
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 
 INITIAL: Final = 4
 """The format of a store that has no record, which includes the data of Casty 0.3."""

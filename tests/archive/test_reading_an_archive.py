@@ -30,8 +30,8 @@ from casty.log.entries import MARK
 from casty.raft.types import Index
 from casty.replicated.store import sorted_file
 from casty.replicated.store.state_machine import Store, Writes
+from casty.serialization.packing import pack, pack_values
 from casty.testing import check_backup
-from casty.values.packing import pack, pack_values
 from tests.archive.test_restore import History, restore_command
 
 pytestmark = pytest.mark.extended

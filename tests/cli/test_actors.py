@@ -27,10 +27,10 @@ from casty.monitoring.report import OUTBOX_SECONDS
 from casty.monitoring.values import value_lines, value_text
 from casty.replicated.admin.inspection import ITEMS_MAX
 from casty.replicated.server.admin_service import AdminService
+from casty.serialization.packing import extension, pack
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.testing import Cluster
-from casty.values.packing import extension, pack
-from casty.values.registry import TypeRegistry
-from casty.values.value_codec import CodecMode, ValueCodec
 from tests.cli.page import COMMAND
 from tests.cli.test_report import status_json
 from tests.support import DOCS

@@ -34,9 +34,9 @@ from casty.cli.admin import progress
 from casty.cli.main import main
 from casty.replicated.store.keys import actor_key, table_prefix
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
-from casty.values.packing import pack, pack_values
-from casty.values.registry import TypeRegistry
-from casty.values.value_codec import CodecMode, ValueCodec
+from casty.serialization.packing import pack, pack_values
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.cli.commands import NOT_FOUND
 from tests.cli.test_backup import backup_of
 from tests.support import ROOT, SEEDS_FACTOR

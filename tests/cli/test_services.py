@@ -16,7 +16,7 @@ from casty.base import _protocol as p
 from casty.cli.node.services import Counter, Get, offer
 from casty.errors import ActorFailedError, ApplicationError, CommitUncertainError, StorageError
 from casty.raft.types import Index
-from casty.values.relocation import Relocations
+from casty.serialization.relocation import Relocations
 from tests.cluster.harness import cluster, leader_of, until
 from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import node_of

@@ -33,8 +33,8 @@ from casty import (
     Request,
     UnknownTypeError,
 )
+from casty.serialization.packing import array_of_packed, extension, pack, record_of_packed
 from casty.testing import Cluster
-from casty.values.packing import array_of_packed, extension, pack, record_of_packed
 from tests.cluster.harness import BOUND, CLUSTER, node
 from tests.network.test_tls import authority
 from tests.replicated.inside import RawClient

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from casty.raft.messages import Message
-from casty.values.registry import TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import ValueCodec
 from casty.wire.messages import Hello, MessageCodec
 from conformance.trace.record import Record, Sent
 from conformance.wire.frame import FrameReader

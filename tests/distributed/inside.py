@@ -15,7 +15,7 @@ from casty.distributed.relay import Relay
 from casty.replicated.leases.shards import tables_in
 from casty.replicated.protocol.shard_table import ShardTable
 from casty.replicated.protocol.shard_table import shard_of as shard_of
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 
 
 def tables_of(member: DistributedActorSystem) -> dict[str, ShardTable]:

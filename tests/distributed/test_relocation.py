@@ -14,13 +14,13 @@ import pytest
 
 from casty import Actor, Context, DistributedActorSystem, ResultLostError, SerializationError, UnknownTypeError
 from casty.remote.name_collisions import CollisionGossip
+from casty.serialization.packing import pack
+from casty.serialization.registry import DeclaredTypes, TypeRegistry
+from casty.serialization.relocation import MessageRelocations
+from casty.serialization.value_codec import ValueCodec
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from casty.types import Lease
-from casty.values.packing import pack
-from casty.values.registry import DeclaredTypes, TypeRegistry
-from casty.values.relocation import MessageRelocations
-from casty.values.value_codec import ValueCodec
 from tests.replicated.upgrades.test_relocation import Shelf, Version, register, version
 
 pytestmark = pytest.mark.extended

@@ -32,7 +32,7 @@ from tests.cluster.harness import (
 )
 from tests.log.harness import raft_of
 from tests.log.inside import raft_host_of
-from tests.values.inside import types_of
+from tests.serialization.inside import types_of
 
 
 @dataclass(frozen=True)

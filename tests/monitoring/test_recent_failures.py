@@ -43,7 +43,7 @@ from casty.runtime.failure_log import (
     FailureLog,
     format_traceback,
 )
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, others
 from tests.monitoring.test_browse import HOSTILE, view, wait_for_text
 from tests.monitoring.test_http import get

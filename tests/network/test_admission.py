@@ -23,8 +23,8 @@ from casty.network.roles import ANY_ROLE
 from casty.raft.types import NodeId
 from casty.replicated.leader import sessions
 from casty.replicated.protocol.requests import EXPIRED, OK
+from casty.serialization.packing import decoding_cost
 from casty.testing import Cluster
-from casty.values.packing import decoding_cost
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
@@ -336,7 +336,9 @@ async def test_expensive_client_values_are_not_decoded(monkeypatch: pytest.Monke
     async with n1, peer_of(n1) as peer:
         await n1.wait_ready()
         await n1.spawn(Echo, name="echo")
-        monkeypatch.setattr("casty.values.packing.check_msgpack", lambda data: sizes.append(data.count(0x90)))
+        monkeypatch.setattr(
+            "casty.serialization.packing.check_msgpack", lambda data: sizes.append(data.count(0x90))
+        )
         assert (await peer.ask("echo", EXPENSIVE))["code"] == "BAD_MESSAGE"
         peer.say(p.ACTOR_MSG, "echo", EXPENSIVE)
         peer.say(p.PING, "", {"id": 1, "pong": False, "more": EXPENSIVE})

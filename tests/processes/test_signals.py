@@ -24,7 +24,7 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT)
 MOMENTS = {
     "when nothing is imported": ("import", "casty.cli.main"),
     "while it imports": ("import", "casty.cluster.system"),
-    "in the middle of a module": ("import", "casty.values.value_codec"),
+    "in the middle of a module": ("import", "casty.serialization.value_codec"),
     "while it reads its settings": ("open", "config.json"),
     "while it makes a loop": ("import", "asyncio.unix_events"),
     "while it binds": ("socket.bind", "127.0.0.1"),

@@ -26,10 +26,10 @@ CYCLES = {
     frozenset({"casty.actor", "casty.replicated.api.actor"}): "the overloads of ctx.system.ref",
 }
 
-PURE_PACKAGES = ("casty.raft", "casty.values", "casty.wire")
+PURE_PACKAGES = ("casty.raft", "casty.serialization", "casty.wire")
 """Packages whose modules must be pure, as must any module whose first paragraph says "Pure." """
 IMPURE = {"asyncio", "socket", "time", "os", "threading", "uuid", "logging", "pathlib", "subprocess", "random"}
-VALUE_TYPES = {("casty.values.extensions", "uuid"), ("casty.values.copying", "uuid")}
+VALUE_TYPES = {("casty.serialization.extensions", "uuid"), ("casty.serialization.copying", "uuid")}
 """Exceptions to `IMPURE`: the codec imports `uuid` only to serialize UUID values."""
 
 

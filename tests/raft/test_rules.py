@@ -14,7 +14,7 @@ SPEC = HERE.parents[1] / "spec"
 
 OUTSIDE_THE_CORE = {
     "COMMIT-5": "the state machine's: tests/log/apply/test_skips.py",
-    "COMMIT-6": "what is in commands: tests/values/test_readable.py",
+    "COMMIT-6": "what is in commands: tests/serialization/test_readable.py",
     "COMMIT-8": "what is in commands: tests/log/members/test_upgrades.py",
     "COMMIT-10": "the order of requests on a connection: the trace invariant W10, as in the case C-02",
     "COMMIT-9": "the shell's state machines: tests/log/members/test_health.py",

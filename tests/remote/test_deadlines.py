@@ -9,7 +9,7 @@ import pytest
 from casty.base import _protocol as p
 from casty.base.arguments import SECONDS_MAX
 from casty.errors import AskTimeoutError
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Mute
 from tests.cluster.harness import client, pair

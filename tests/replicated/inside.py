@@ -17,10 +17,10 @@ from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.protocol.requests import FAILED, MESSAGE, OPEN, Response
 from casty.replicated.server.engine import Engine
 from casty.replicated.store.state_machine import Store
+from casty.serialization.packing import pack, unpack
 from casty.testing import Cluster
 from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS
-from casty.values.packing import pack, unpack
 
 
 def now() -> float:

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from casty.serialization.packing import pack
 from casty.testing.snapshots import are_equal
-from casty.values.packing import pack
 
 FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
     "json": lambda state: json.dumps(state).encode(),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from casty.values.registry import TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import ValueCodec
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import MessageCodec
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, Flag
 
-from casty.values.registry import TypeRegistry
+from casty.serialization.registry import TypeRegistry
 
 
 @dataclass(frozen=True)

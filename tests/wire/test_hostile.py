@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from casty.base import _protocol as p
 from casty.errors import ProtocolError, SerializationError
-from casty.values.packing import NestingError, TimestampError, broken_rule, check_value, unpack_on_heap
+from casty.serialization.packing import NestingError, TimestampError, broken_rule, check_value, unpack_on_heap
 from casty.wire.frames import Frame
 from casty.wire.messages import Undecodable
 from tests.wire.nodes import new_node, value_codec

@@ -11,7 +11,7 @@ import pytest
 from casty.base import _protocol as p
 from casty.errors import MessageTooLargeError, ProtocolError, SerializationError, UnknownTypeError
 from casty.raft.types import ClusterId, NodeId, StoreId
-from casty.values.registry import TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.wire import VERSION
 from casty.wire.frames import Frame
 from casty.wire.messages import (

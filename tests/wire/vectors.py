@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from casty.values.packing import unpack_on_heap
+from casty.serialization.packing import unpack_on_heap
 
 SPEC = Path(__file__).resolve().parents[2] / "spec"
 

@@ -45,8 +45,8 @@ from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.keys import ROWS, actor_key
 from casty.replicated.store.memory import changes_limit
 from casty.replicated.store.pager import FLUSH_SHARE, REPLAY_BYTES_MAX
+from casty.serialization.packing import pack_values
 from casty.storage.files import FileStorage
-from casty.values.packing import pack_values
 
 KEYS: Final = 2_100_000
 KEYS_MIN: Final = 20_000

@@ -15,7 +15,7 @@ from bench.systems import ROOT
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, embedded
 from casty.base.sorted_map import KEY_BYTES
 from casty.replicated.store import keys
-from casty.values.packing import pack_values
+from casty.serialization.packing import pack_values
 
 RECORDS: Final = 100
 

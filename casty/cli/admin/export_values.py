@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
 from casty.base.text import shown
-from casty.values.dataclass_codec import OPTIONAL
-from casty.values.extensions import DECODERS, array_of
-from casty.values.packing import extension, is_array, unpack_pairs
-from casty.values.records import LOOSE, UNSET
+from casty.serialization.dataclass_codec import OPTIONAL
+from casty.serialization.extensions import DECODERS, array_of
+from casty.serialization.packing import extension, is_array, unpack_pairs
+from casty.serialization.records import LOOSE, UNSET
 
 type Cell = int | float | str | bytes | None
 """A value that SQLite stores unchanged."""

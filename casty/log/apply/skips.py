@@ -13,7 +13,7 @@ from zlib import crc32
 from casty.base.arguments import checked_texts
 from casty.log.entries import is_batch, unpack_batch
 from casty.raft.types import Entry, EntryKind, Index
-from casty.values.packing import has_form
+from casty.serialization.packing import has_form
 from casty.wire import store_formats
 
 _NAME = re.compile(r"([1-9][0-9]{0,18}):([1-9][0-9]{0,18}):([0-9a-f]{8})", re.ASCII)

@@ -18,7 +18,7 @@ from casty.errors import (
     ProtocolError,
     SerializationError,
 )
-from casty.values.packing import is_map
+from casty.serialization.packing import is_map
 
 ACTOR: Final = "$log"
 

@@ -49,7 +49,7 @@ from casty.replicated.store.keys import (
 )
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import TIME_BYTES, Store, Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 logger = logger_of(__name__)
 

@@ -32,7 +32,7 @@ from casty.replicated.store.keys import (
 )
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import REVISION_BYTES
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 
 VALUE_BYTES_MAX: Final = 16_384
 """The largest value that a listing shows, in bytes. For larger values, only the size is shown."""

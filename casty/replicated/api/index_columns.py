@@ -26,7 +26,7 @@ from typing import (
 from uuid import UUID
 
 from casty.base.annotations import hints_of, value_of
-from casty.values.records import is_named_tuple, record_fields
+from casty.serialization.records import is_named_tuple, record_fields
 
 VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
 """The types of the values that an index stores."""

@@ -32,8 +32,8 @@ from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
 from casty.replicated.store.keys import ADDRESS_BYTES_MAX
-from casty.values.field_types import Check, check_of
-from casty.values.records import is_named_tuple
+from casty.serialization.field_types import Check, check_of
+from casty.serialization.records import is_named_tuple
 
 ENTRY_BYTES_MAX: Final = 2048
 """The maximum encoded size of one entry's values, which become part of a store key."""

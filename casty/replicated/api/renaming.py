@@ -7,8 +7,8 @@ from typing import cast
 
 from casty.base.arguments import shown_value
 from casty.replicated.api.actor import ReplicatedActor
-from casty.values.records import is_record, record_fields
-from casty.values.stored_names import StoredNames, declare_stored_names
+from casty.serialization.records import is_record, record_fields
+from casty.serialization.stored_names import StoredNames, declare_stored_names
 
 
 def stored_as[C: type](**names: str) -> Callable[[C], C]:

@@ -19,7 +19,7 @@ from casty.replicated.api.table_keys import (
     sort_key,
 )
 from casty.replicated.store.state_machine import Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 MERGED_CHANGES_MAX: Final = 16
 """Up to this many added and deleted keys are merged into each leaf that is iterated over.

@@ -15,7 +15,7 @@ from casty.replicated.client.refs import ActorClient
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.requests import FEED, GONE, OK, UNCHANGED, Response
 from casty.replicated.store.keys import address_of
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 
 
 def read_changes(

@@ -42,7 +42,7 @@ from casty.replicated.store.clock import LogClock
 from casty.replicated.store.keys import CHANGES
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import REVISION_BYTES, Store
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 
 PAGE_STEPS: Final = 256
 """The maximum number of index entries per page, which bounds the delay for a client's other reads."""

@@ -10,7 +10,7 @@ from casty.errors import ApplicationError, CastyError, UnknownTypeError
 from casty.log.calls.leader_route import LeaderRoute
 from casty.log.calls.log_service import checked
 from casty.replicated.protocol.requests import ACTOR
-from casty.values.relocation import Groups
+from casty.serialization.relocation import Groups
 
 ASK_SECONDS: Final = 5.0
 """How long to wait for the leader's reply. This allows for several elections."""

@@ -6,7 +6,7 @@ from typing import Any, get_origin
 
 from casty.replicated.api.actor import ReplicatedActor
 from casty.runtime.message_types import message_hint
-from casty.values.registry import TypeRegistry
+from casty.serialization.registry import TypeRegistry
 
 
 class TrustedTypes:

@@ -17,12 +17,12 @@ from casty.replicated.protocol import job_results
 from casty.replicated.protocol.requests import (
     NOT_FOUND,
 )
-from casty.values.declarations import UndeclaredTypeError
-from casty.values.packing import broken_rule, unpack_untrusted
-from casty.values.registry import TypeRegistry
-from casty.values.relocation import Relocations
-from casty.values.type_filter import TypeFilter
-from casty.values.value_codec import ValueCodec
+from casty.serialization.declarations import UndeclaredTypeError
+from casty.serialization.packing import broken_rule, unpack_untrusted
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.relocation import Relocations
+from casty.serialization.type_filter import TypeFilter
+from casty.serialization.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema, type_name_of
 
 

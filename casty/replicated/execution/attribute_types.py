@@ -19,11 +19,11 @@ from typing import Any, Final, cast, get_args
 from casty.base.text import shown
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
-from casty.values.extensions import ENCODERS
-from casty.values.field_types import check_of
-from casty.values.name_collisions import collision_advice
-from casty.values.records import is_named_tuple, is_record, record_fields
-from casty.values.round_trip import PLAIN
+from casty.serialization.extensions import ENCODERS
+from casty.serialization.field_types import check_of
+from casty.serialization.name_collisions import collision_advice
+from casty.serialization.records import is_named_tuple, is_record, record_fields
+from casty.serialization.round_trip import PLAIN
 
 _MAPPINGS: Final[tuple[type, ...]] = (dict, Counter, defaultdict, Table)
 _FAMILIES: Final[tuple[tuple[type, ...], ...]] = (_MAPPINGS, (list, tuple, deque), (set, frozenset))

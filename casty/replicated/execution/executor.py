@@ -49,10 +49,10 @@ from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Writes
 from casty.runtime.forgotten_await import detect_forgotten_awaits
 from casty.runtime.message_types import requires_reply
 from casty.runtime.no_await import run_without_await
-from casty.values.application_errors import text_only
-from casty.values.copying import Copy
-from casty.values.packing import pack
-from casty.values.value_codec import ValueCodec
+from casty.serialization.application_errors import text_only
+from casty.serialization.copying import Copy
+from casty.serialization.packing import pack
+from casty.serialization.value_codec import ValueCodec
 
 _NO_REPLY: Final = Response(OK, NIL)
 

@@ -18,7 +18,7 @@ from casty.replicated.protocol.requests import (
     TIME_LIMIT,
     failure,
 )
-from casty.values.copying import Copy
+from casty.serialization.copying import Copy
 from casty.wire.member_schema import type_name_of
 
 logger = logger_of(__name__)

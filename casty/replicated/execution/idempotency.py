@@ -13,7 +13,7 @@ from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 
 class IdempotencyRecord(NamedTuple):

@@ -18,7 +18,7 @@ from casty.replicated.api.index_columns import plain_value
 from casty.replicated.api.indexes import ENTRY_BYTES_MAX, AnyIndex, Index, encode_entry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.store.index_keys import ActorEntries, IndexKeys
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 
 ENTRIES_MAX: Final = 1000
 """The maximum number of entries for one actor in one index. All are recomputed whenever the actor changes."""

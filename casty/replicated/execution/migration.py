@@ -11,9 +11,9 @@ from casty.replicated.api.table import Table, state_of
 from casty.replicated.execution.actor_class import ActorClass, Values
 from casty.replicated.execution.attribute_types import shared_object
 from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
-from casty.values.dataclass_codec import listed
-from casty.values.migration import StoredValues
-from casty.values.stored_names import rename_advice
+from casty.serialization.dataclass_codec import listed
+from casty.serialization.migration import StoredValues
+from casty.serialization.stored_names import rename_advice
 
 _MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
 

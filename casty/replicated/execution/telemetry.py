@@ -30,8 +30,8 @@ from casty.replicated.protocol.requests import (
     REJECTED,
     Response,
 )
-from casty.values.application_errors import text_only_warning
-from casty.values.value_codec import ValueCodec
+from casty.serialization.application_errors import text_only_warning
+from casty.serialization.value_codec import ValueCodec
 
 logger = logger_of(__name__)
 

@@ -21,7 +21,7 @@ from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.job_messages import HEARTBEAT_MAX, PROGRESS_BYTES_MAX, Attempt
 from casty.replicated.protocol.requests import HEARTBEAT
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 
 HEARTBEAT_SECONDS: Final = 1.0
 PROGRESS_SECONDS: Final = 0.25

@@ -17,8 +17,8 @@ from casty.replicated.protocol.job_messages import (
 from casty.replicated.protocol.requests import NIL, OVERLOADED
 from casty.replicated.store import ids
 from casty.replicated.store.keys import DeadLetterRecord, JobEnd, OutboxMessage
-from casty.values.application_errors import ORIGINAL, describe_encoded_error
-from casty.values.packing import (
+from casty.serialization.application_errors import ORIGINAL, describe_encoded_error
+from casty.serialization.packing import (
     check_msgpack,
     decoding_cost,
     decoding_cost_limit,

@@ -48,7 +48,7 @@ from casty.replicated.protocol.job_messages import (
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import READY_QUEUE_STARTS
 from casty.replicated.store.pauses import ALL, Pauses
-from casty.values.packing import (
+from casty.serialization.packing import (
     has_form,
     pack,
 )

@@ -21,7 +21,7 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, DEAD, TIMERS, TimerRecord
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
 """The maximum number of oldest jobs listed per class, and also of running or retrying jobs."""

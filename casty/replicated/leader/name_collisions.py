@@ -17,9 +17,9 @@ from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.replicated.store.state_machine import Store, Writes
-from casty.values.packing import pack, unpack
-from casty.values.registry import qualname_in
-from casty.values.relocation import Groups, Relocations, find_collisions
+from casty.serialization.packing import pack, unpack
+from casty.serialization.registry import qualname_in
+from casty.serialization.relocation import Groups, Relocations, find_collisions
 
 ADVERTISED: Final = ":"
 """Precedes the qualified name in the store key of groups that nodes have advertised."""

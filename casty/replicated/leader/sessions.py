@@ -23,7 +23,7 @@ from casty.raft.types import Millis
 from casty.replicated.protocol.requests import OUTDATED, SESSION_BYTES, Response
 from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.replicated.store.pending import PendingState
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 SESSIONS_MAX = 8192
 """The maximum number of sessions, which is twice the client connections that a member accepts.

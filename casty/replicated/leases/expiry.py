@@ -21,7 +21,7 @@ from casty.replicated.protocol.lease_messages import PREFIX, expiry
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Store, Writes
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 
 SEARCH_SECONDS_MIN: Final = 0.01
 """The minimum interval between scans for expired leases: a tenth of the shortest lease duration."""

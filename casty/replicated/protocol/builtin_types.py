@@ -10,8 +10,8 @@ from casty.replicated.protocol.handles import StoredJob, StoredTimer
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE, HANDLE_TYPE
 from casty.replicated.protocol.job_results import LOOSE_TYPE, Loose
 from casty.replicated.store.keys import TIMER_TYPE
-from casty.values.dataclass_codec import DataclassCodec
-from casty.values.registry import TypeRegistry
+from casty.serialization.dataclass_codec import DataclassCodec
+from casty.serialization.registry import TypeRegistry
 
 OWN_TYPES: Final[Mapping[str, type]] = {
     TIMER_TYPE: StoredTimer,

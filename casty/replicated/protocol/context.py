@@ -8,7 +8,7 @@ from typing import Any
 from casty.base.logs import logger_of
 from casty.errors import SerializationError
 from casty.runtime.tracing import Tracing
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 
 logger = logger_of(__name__)
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 from casty.base.arguments import checked_count, checked_seconds
 from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
 from casty.replicated.api.jobs import Job
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 NAME: Final = "$jobs"
 PREFIX: Final = NAME + "/"

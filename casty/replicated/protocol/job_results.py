@@ -9,7 +9,7 @@ from typing import Any, Final, get_args, get_origin
 
 from casty.errors import SerializationError
 from casty.replicated.api.jobs import Done, Job
-from casty.values.field_types import Check, check_of
+from casty.serialization.field_types import Check, check_of
 
 LOOSE_TYPE: Final = "casty:Loose"
 

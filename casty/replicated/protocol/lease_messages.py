@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 
 NAME: Final = "$lease"
 

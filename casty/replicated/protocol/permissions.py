@@ -25,7 +25,7 @@ from casty.replicated.protocol.requests import (
     Response,
     failure,
 )
-from casty.values.packing import leading_string
+from casty.serialization.packing import leading_string
 
 _RESERVED_LEASES: Final = lease_messages.PREFIX + "$"
 

@@ -34,8 +34,8 @@ from casty.replicated.protocol.requests import (
     STORE_FULL,
     Response,
 )
-from casty.values.packing import unpack
-from casty.values.value_codec import ValueCodec
+from casty.serialization.packing import unpack
+from casty.serialization.value_codec import ValueCodec
 
 _ERRORS: Final[dict[str, type[CastyError]]] = {
     NOT_FOUND: ActorNotFoundError,

@@ -14,7 +14,7 @@ from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.calls.log_service import ERRORS, code_of
 from casty.network.scopes import Scope
-from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
+from casty.serialization.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
 
 ACTOR: Final = "$replicas"
 """The service on each member that lists actor keys and handles administrative requests."""

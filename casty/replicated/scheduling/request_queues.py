@@ -37,8 +37,8 @@ from casty.replicated.protocol.requests import (
     refusal,
 )
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
-from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, too_expensive_error
-from casty.values.type_filter import TypeFilter
+from casty.serialization.packing import CHEAP_BYTES_MAX, decoding_cost, too_expensive_error
+from casty.serialization.type_filter import TypeFilter
 
 PROMISED_BYTES_MAX: Final = 4 << 20
 """The maximum size of one caller's responses awaiting commit: roughly what the batches in flight can hold."""

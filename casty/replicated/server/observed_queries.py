@@ -24,7 +24,7 @@ from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.clock import LogClock
 from casty.replicated.store.state_machine import Store
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 
 CACHE_BYTES_MAX: Final = 16 << 20
 """The size of the response cache shared by observers. It fits the largest reply and is cleared every second."""

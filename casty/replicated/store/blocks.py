@@ -15,7 +15,7 @@ from zlib import crc32
 from casty.base.gc_tracking import untrack
 from casty.base.sorted_map import KEY_BYTES, Part
 from casty.replicated.store.state_machine import StateParser
-from casty.values.packing import pack, pack_values, read_values, unpack_values
+from casty.serialization.packing import pack, pack_values, read_values, unpack_values
 
 BLOCK_BYTES = 16 << 10
 """The target size of a block. Smaller blocks are faster to read, but need a larger index."""

@@ -18,7 +18,7 @@ from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, CHANGES, FEED_STATES, LAST_CHANGES, TOMBSTONES
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 TOMBSTONE_MILLIS: Final = 7 * 86_400_000
 """How long a tombstone stays in the index."""

@@ -12,10 +12,10 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from casty.base import _protocol as p
-from casty.values.dataclass_codec import OPTIONAL
-from casty.values.hash_tables import ProbeBudget
-from casty.values.packing import MakeMap, is_array, is_map, map_of, pack, unpack_checked
-from casty.values.records import LOOSE, UNSET
+from casty.serialization.dataclass_codec import OPTIONAL
+from casty.serialization.hash_tables import ProbeBudget
+from casty.serialization.packing import MakeMap, is_array, is_map, map_of, pack, unpack_checked
+from casty.serialization.records import LOOSE, UNSET
 
 ID_BYTES: Final = 16
 

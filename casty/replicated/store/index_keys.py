@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base.sorted_map import OrderedMap
 from casty.replicated.store.keys import ACTORS, INDEX_ENTRIES, INDEX_STATES
 from casty.replicated.store.state_machine import REVISION_BYTES, Writes
-from casty.values.packing import pack, unpack, unpack_small
+from casty.serialization.packing import pack, unpack, unpack_small
 
 NOT_STARTED: Final = ACTORS
 COMPLETE: Final = b"\xff"

@@ -42,7 +42,7 @@ from casty.base.text import CONTROL
 from casty.raft.types import Millis
 from casty.replicated.store.ids import derive
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
-from casty.values.packing import pack, unpack, unpack_small
+from casty.serialization.packing import pack, unpack, unpack_small
 
 ACTORS: Final = b"a"
 ROWS: Final = b"r"

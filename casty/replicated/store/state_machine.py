@@ -20,7 +20,7 @@ from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
 from casty.log.entries import MARK, unpack_batch
 from casty.raft.types import Index, Millis
-from casty.values.packing import PairSplitter, has_form, pack, pack_values
+from casty.serialization.packing import PairSplitter, has_form, pack, pack_values
 from casty.wire import store_formats
 
 REVISION_BYTES: Final = 16

@@ -29,7 +29,7 @@ from casty.base import platform
 from casty.base.disk import Disk
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 
 logger = logger_of(__name__)
 

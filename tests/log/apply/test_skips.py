@@ -29,7 +29,7 @@ from tests.cluster.harness import (
 from tests.log.appliers import batch, bench
 from tests.log.harness import raft_of
 from tests.log.inside import raft_host_of
-from tests.values.test_readable import UNREADABLE, Positive
+from tests.serialization.test_readable import UNREADABLE, Positive
 
 BAD = b"\x92\x01"
 """A truncated msgpack value, which no member can decode."""

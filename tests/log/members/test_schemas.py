@@ -13,9 +13,9 @@ import pytest
 from casty.errors import NotExecutedError, SerializationError
 from casty.log.members.schemas import MemberSchemas
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
-from casty.values.packing import pack
-from casty.values.registry import CommonTypes, TypeRegistry
-from casty.values.value_codec import CodecMode, ValueCodec
+from casty.serialization.packing import pack
+from casty.serialization.registry import CommonTypes, TypeRegistry
+from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import BYTES_MAX, CALLBACK, STORE, Bits, ClassSchema, Fields, Schema, Values
 
 N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))

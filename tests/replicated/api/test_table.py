@@ -23,7 +23,7 @@ from casty.replicated.api.table import open_table, state_of
 from casty.replicated.api.table_state import Rows, TableState
 from casty.replicated.store.keys import NO_METADATA, split_record
 from casty.replicated.store.state_machine import Writes
-from casty.values.packing import pack, unpack
+from casty.serialization.packing import pack, unpack
 from tests.replicated.inside import stored
 from tests.replicated.scripts import Context, Scripted, World, do
 from tests.support import seeds

@@ -12,7 +12,7 @@ import pytest
 
 from casty import ActorFailedError, Table
 from casty.replicated.store import keys as store_keys
-from casty.values.value_codec import ValueCodec
+from casty.serialization.value_codec import ValueCodec
 from tests.replicated.inside import calls_of, stored
 from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Do, Scripted, World, do, note, read, setup
 

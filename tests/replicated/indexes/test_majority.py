@@ -16,8 +16,8 @@ from casty.raft.quorum import Group, Quorum
 from casty.raft.types import NodeId, ServerId, StoreId
 from casty.replicated.indexes.majority import Voter, may_drop
 from casty.replicated.store.index_keys import IndexKeys, IndexState
+from casty.serialization.packing import pack, unpack
 from casty.testing import Cluster
-from casty.values.packing import pack, unpack
 from casty.wire.member_schema import ClassSchema, Schema
 from tests.cli.test_actors import casty as command
 from tests.replicated.indexes.people import Person, SharingPerson, UniquePerson, status, update

@@ -20,8 +20,8 @@ from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT
 from casty.replicated.leader.sessions import Sessions
 from casty.replicated.protocol.requests import EXPIRED, FAILED, OK, OUTDATED, QUERY, RENEW
 from casty.replicated.scheduling import scheduler
+from casty.serialization.packing import pack
 from casty.testing import Cluster
-from casty.values.packing import pack
 from tests.cluster.harness import set_core_options
 from tests.network.inside import node_of
 from tests.replicated.inside import RawClient, calls_of, followers, hold_commits

@@ -28,8 +28,8 @@ from casty.replicated.scheduling.request_queues import QueuedFrame
 from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Store, revisions
+from casty.serialization.packing import pack
 from casty.testing import Cluster
-from casty.values.packing import pack
 from tests.replicated.inside import RawClient, cut, engine_of, stored
 from tests.replicated.scripts import ADD, COUNT, Scripted, echo, setup
 from tests.support import seeds

@@ -10,8 +10,8 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.replicated.protocol.requests import FAILED, OK, QUERY, RENEW
+from casty.serialization.packing import pack
 from casty.testing import Cluster
-from casty.values.packing import pack
 from tests.replicated.inside import RawClient, hold_commits, now, stored, until
 
 pytestmark = pytest.mark.extended

@@ -26,8 +26,8 @@ from casty.replicated.protocol.requests import (
     outcome_of,
 )
 from casty.replicated.scheduling import request_queues
+from casty.serialization.packing import pack
 from casty.testing import Cluster
-from casty.values.packing import pack
 from tests.network.inside import mesh_of
 from tests.replicated.inside import RawClient, calls_of, hold_commits
 from tests.replicated.scripts import ADD, COUNT, Scripted, setup

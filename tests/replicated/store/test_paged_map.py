@@ -15,7 +15,7 @@ from casty.replicated.store import blocks, rank_set, sorted_file
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source
-from casty.values.packing import pack_values
+from casty.serialization.packing import pack_values
 
 HEAD = pack_values([bytes(16), bytes(8)])
 END = b"\xff" * 200

@@ -14,7 +14,7 @@ from casty.raft.types import Index, Millis
 from casty.replicated.store import state_checker
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Batch, Store, Writes, revisions
-from casty.values.packing import pack
+from casty.serialization.packing import pack
 from tests.support import for_each, seeds
 
 REVISION = bytes(15) + b"\1"

@@ -31,8 +31,8 @@ from casty.replicated.protocol.requests import RequestFrame, decode_answers
 from casty.replicated.store import ids as store_ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import REVISION_BYTES, Batch, Store, Writes
+from casty.serialization.packing import pack
 from casty.testing import Cluster
-from casty.values.packing import pack
 from tests.replicated.inside import engine_of, stored
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain

@@ -37,7 +37,7 @@ def _hide_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
 
     It would store that fact, and this write would upgrade the store format before the test expects it.
     """
-    monkeypatch.setattr("casty.values.relocation.Relocations.local_collisions", lambda self: {})
+    monkeypatch.setattr("casty.serialization.relocation.Relocations.local_collisions", lambda self: {})
 
 
 async def formats_of(cluster: Cluster) -> set[int]:

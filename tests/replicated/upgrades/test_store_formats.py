@@ -32,9 +32,9 @@ from casty.raft.types import (
     Term,
 )
 from casty.replicated.store.state_machine import Batch, Store, Writes
+from casty.serialization.packing import pack
 from casty.storage import snapshots
 from casty.testing import Cluster, check_backup
-from casty.values.packing import pack
 from casty.wire import messages, store_formats
 from casty.wire.member_schema import Schema
 from tests.replicated.inside import followers, host_of, store_of, until

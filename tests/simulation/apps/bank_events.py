@@ -16,7 +16,7 @@ from typing import Any, cast
 from casty.replicated.protocol.job_messages import MARGIN_SECONDS, PREFIX
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import Store
-from casty.values.packing import unpack
+from casty.serialization.packing import unpack
 from tests.replicated.inside import store_of
 from tests.simulation.apps import bank_clients, health
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Ask, Charge, Order, Statement

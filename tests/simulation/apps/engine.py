@@ -20,8 +20,8 @@ from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback
 from casty.replicated.store.keys import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
+from casty.serialization.packing import pack
 from casty.testing.recorder import wrap
-from casty.values.packing import pack
 from tests.simulation.apps.accounts import Run
 from tests.simulation.apps.plan import SESSIONS_MAX
 from tests.simulation.apps.store_model import StoreModel

@@ -16,8 +16,8 @@ from casty import Actor, Client, Context, DistributedActorSystem
 from casty.base import _protocol as p
 from casty.network import admission
 from casty.replicated.protocol.requests import OBSERVE, OPEN, QUERY
+from casty.serialization.packing import pack
 from casty.testing.sim.process import Process
-from casty.values.packing import pack
 from casty.wire.frames import encode_frame
 from tests.network.inside import mesh_of, node_of
 from tests.replicated.inside import engine_of

@@ -1,0 +1,480 @@
+"""Convert dataclass instances and enum members to plain values and back.
+
+The sender and receiver of a message may have different versions of a class, so messages tolerate unknown and
+missing fields. Log commands are checked strictly, because every member must decode them to the same value
+(COMMIT-6).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import typing
+from abc import ABCMeta
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from enum import Enum, EnumType, Flag
+from functools import cached_property
+from operator import attrgetter
+from types import FunctionType, MemberDescriptorType
+from typing import Any, Final, TypeGuard
+
+from casty.base.annotations import signature_of
+from casty.base.text import clipped, shown
+from casty.errors import SerializationError
+from casty.serialization.error_text import describe_error, has_only_standard_types
+from casty.serialization.keys import has_generated
+from casty.serialization.packing import is_array
+from casty.serialization.records import UNSET, is_record, record_fields
+from casty.serialization.stored_names import StoredNames
+
+OPTIONAL: Final = "?"
+"""The name suffix that marks a field as having its default value (COMMIT-8).
+
+A reader whose version of the class lacks the field may skip it.
+"""
+ABSENT: Final = object()
+"""Sentinel for a field that is not set."""
+
+_BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
+_CONSTANT_FACTORIES: Final = frozenset({*_BUILTINS, bool, Counter})
+"""Default factories that always return the same value on every node."""
+
+
+class DataclassCodec:
+    """Converts instances of one dataclass to and from a mapping of field names to values."""
+
+    __slots__ = (
+        "_defaults",
+        "_varying",
+        "at_init",
+        "cls",
+        "constants",
+        "keys",
+        "name",
+        "names",
+        "required",
+        "round_trips",
+        "stored_names",
+        "values_of",
+    )
+
+    def __init__(self, cls: type, name: str) -> None:
+        """Inspect `cls`, raising `SerializationError` if its instances cannot be rebuilt from their fields."""
+        fields = record_fields(cls)
+        self.cls: Callable[..., object] = cls
+        self.name = name
+        """The name of the class on the wire."""
+        self.keys = tuple(field.name for field in fields)
+        """The names of the fields in the code, in order."""
+        self.names = frozenset(self.keys)
+        self.stored_names = StoredNames(cls)
+        self.stored_names.check(self.names)
+        self.at_init = frozenset(field.name for field in fields if field.init)
+        self.values_of = _getter(self.keys) if self.at_init == self.names else self._values_if_set
+        """Returns an instance's field values. A field with `init=False` may be `ABSENT`."""
+        self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
+        self._defaults = tuple(field for field in fields if not _has_no_default(field))
+        self._varying = tuple(field.name for field in fields if field.init and has_varying_default(field))
+        self.constants = constant_defaults(cls)
+        self.round_trips = self._inspect(cls)
+        """Whether decoding always returns an equal instance. If not, values are test-decoded before sending."""
+
+    def _inspect(self, cls: Any) -> bool:
+        """Return whether instances of `cls` always survive encoding and decoding unchanged.
+
+        Raises `SerializationError` if instances cannot be rebuilt from their fields at all.
+        """
+        if self.at_init == self.names and _round_trips(cls, self.names):
+            return True
+        _reject_unbuildable(cls, self.at_init)
+        return False
+
+    def restrict(self, required: Iterable[str]) -> None:
+        """Prepare to decode an unregistered class, by never using the defaults of the `required` fields."""
+        self.required += tuple(required)
+
+    def _values_if_set(self, value: object, /) -> tuple[object, ...]:
+        return tuple(getattr(value, k) if k in self.at_init else getattr(value, k, ABSENT) for k in self.keys)
+
+    def fields_of(self, value: object) -> dict[str, object]:
+        """Return the fields that are set. Raise `SerializationError` if a constructor field is missing."""
+        try:
+            values = self.values_of(value)
+        except AttributeError:
+            missing = [key for key in self.keys if key in self.at_init and not hasattr(value, key)]
+            if missing:
+                raise SerializationError(f"{self.name} has no value for its field {missing[0]!r}") from None
+            raise
+        return {key: field for key, field in zip(self.keys, values, strict=True) if field is not ABSENT}
+
+    def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
+        """Build an instance, ignoring unknown fields and using defaults for missing ones.
+
+        The constructor and `__post_init__` run first; fields with `init=False` are assigned afterwards.
+
+        Log commands use `exact`, which rejects unknown fields and missing fields without a constant default.
+        It also overrides any values that the constructor assigns to the given fields, because the constructor
+        may depend on a clock or settings that differ between members.
+        """
+        try:
+            if exact and not self.round_trips:
+                self._check(fields, exact=True)
+                return self._build_again(fields)
+            if fields.keys() == self.at_init:
+                return self.cls(**fields)
+            self._check(fields, exact=exact)
+            return self._construct(fields)
+        except (SerializationError, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # user code must not stop the node, even with SystemExit
+            raise construction_error(self, error, fields) from error
+
+    def restore(self, fields: dict[str, Any]) -> object:
+        """Rebuild a stored instance, undoing any changes that the constructor makes to the given fields.
+
+        Missing fields get their defaults, constant or not. The caller must have validated the field names.
+        Raises `SerializationError` if the instance cannot be created.
+        """
+        try:
+            if self.round_trips:
+                return self._build_again(fields)
+            copies = {key: deep_copy(field) for key, field in fields.items()}
+            value = self._build_again(fields)
+            for key, copy in copies.items():
+                if copy is not fields[key] and copy != fields[key]:  # `__post_init__` has changed it in place
+                    object.__setattr__(value, key, copy)
+            return value
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            raise construction_error(self, error, fields) from error
+
+    def reject_other_attributes(self, value: object) -> None:
+        """Raise `SerializationError` if `value` has a non-field attribute that `restore` would not recreate."""
+        attributes = vars(value)
+        rebuilt = self.restore({key: deep_copy(field) for key, field in self.fields_of(value).items()})
+        for key in sorted(attributes.keys() - self.names - {"__orig_class__"}):
+            here = attributes[key]
+            there = getattr(rebuilt, key, ABSENT)
+            # Objects that compare by identity, such as locks, never equal their recreated counterpart.
+            has_identity = (
+                type(here) is type(there) and type(here).__eq__ is object.__eq__ and not isinstance(here, Enum)
+            )
+            is_cached = isinstance(inspect.getattr_static(self.cls, key, None), cached_property)
+            if here != there and not has_identity and not is_cached:
+                raise SerializationError(
+                    f"the attribute {key!r} of {self.name} would be lost in serialization; declare "
+                    "the attribute as a field"
+                )
+
+    def list_stored(self, names: Iterable[str]) -> str:
+        """Format the stored names of some fields, given by their names in the code, for an error message."""
+        return listed(map(self.stored_names.stored, names))
+
+    def mark_unset(self, value: Any, unset: object) -> None:
+        """Record which fields the sender did not set explicitly. Only pydantic models track this."""
+
+    def _check(self, fields: dict[Any, Any], *, exact: bool) -> None:
+        fields.pop(UNSET, None)
+        if any(type(key) is not str for key in fields):
+            raise SerializationError(f"{self.name} has a field whose name is not a str")
+        if exact:
+            self._reject_other_fields(fields)
+        missing = [key for key in self.required if key not in fields]
+        if missing:
+            if any(field.name == missing[0] for field in self._defaults):  # see `restrict`
+                raise SerializationError(
+                    f"{self.name} is missing the field {self.list_stored(missing[:1])}, whose default could "
+                    "run code: to allow that, pass the class to register_type on the receiving system or client"
+                )
+            text = f"{self.name} is missing the field {self.list_stored(missing[:1])}, which has no default"
+            if exact:
+                text += (
+                    f"; the command has the fields {self.list_stored(fields)}, "
+                    f"but the class on this node has {self.list_stored(self.keys)}"
+                )
+            raise SerializationError(text)
+
+    def _build_again(self, fields: dict[Any, Any]) -> object:
+        """Rebuild an instance with exactly the field values that were encoded.
+
+        The constructor is bypassed if it now rejects these values, because a command that was applied once
+        must still apply after a restart.
+        """
+        try:
+            value = self._construct(fields)
+        except KeyboardInterrupt:
+            raise
+        except BaseException:
+            value = self._without_constructor()
+        for key, field in fields.items():
+            if getattr(value, key, ABSENT) is not field:
+                with suppress(AttributeError):  # a computed property cannot be set
+                    object.__setattr__(value, key, field)
+        return value
+
+    def _without_constructor(self) -> object:
+        cls: Any = self.cls
+        value: object = cls.__new__(cls)
+        for field in self._defaults:
+            default = field.default
+            if field.default_factory is not dataclasses.MISSING:
+                default = field.default_factory()
+            object.__setattr__(value, field.name, default)
+        return value
+
+    def _construct(self, fields: dict[str, Any]) -> object:
+        value = self.cls(**{key: field for key, field in fields.items() if key in self.at_init})
+        for key in self.names - self.at_init:
+            if key in fields:
+                object.__setattr__(value, key, fields[key])  # works for frozen classes, too
+        return value
+
+    def _reject_other_fields(self, fields: dict[str, Any]) -> None:
+        """Reject unknown fields, and missing fields whose default is not constant.
+
+        Either could make the state of the cluster's members diverge permanently.
+        """
+        unknown = [key for key in fields if key not in self.names]
+        made = [key for key in self._varying if key not in fields]
+        if unknown or made:
+            if unknown:
+                why = f"does not know {self.list_stored(unknown)}"
+            else:
+                why = f"would compute its own default for {self.list_stored(made)}"
+            raise SerializationError(
+                f"{self.name} has the fields {self.list_stored(fields)} in the command, but "
+                f"{self.list_stored(self.keys)} on this node, which {why}"
+            )
+
+
+class EnumCodec:
+    """Converts enum members to and from their values. Replicated actors use member names (VALUE-10)."""
+
+    __slots__ = ("_allowed_bits", "_by_name", "_is_flag", "_members", "cls", "name")
+
+    def __init__(self, cls: EnumType, name: str) -> None:
+        self.cls: Callable[[object], object] = cls
+        self.name = name
+        """The name of the class on the wire."""
+        self._members: Mapping[object, object] = cls._value2member_map_ if type(cls) is EnumType else {}
+        self._by_name: Mapping[str, Any] = cls._member_map_
+        self._is_flag = issubclass(cls, Flag)
+        self._allowed_bits: int | None = None
+
+    def restrict(self) -> None:
+        """Prepare to decode an unregistered class, by refusing the bits of a `Flag` that have no name.
+
+        A `Flag` class keeps every value that it has seen, so arbitrary bits would fill the node's memory.
+        """
+        if self._is_flag:
+            self._allowed_bits = 0
+            for flag in self._by_name.values():
+                if isinstance(flag._value_, int) and flag._value_ > 0:
+                    self._allowed_bits |= flag._value_
+
+    def value_of(self, member: Any) -> object:
+        value: object = member._value_  # not `value`, which a class may override
+        return value
+
+    def round_trips(self, member: object) -> bool:
+        """Return whether looking up the member's value is guaranteed to return the same member."""
+        value = self.value_of(member)
+        return type(value) in (int, str) and self._members.get(value) is member
+
+    def member(self, value: object) -> object:
+        """Return the enum member with this value, or raise `SerializationError`."""
+        if self._allowed_bits is not None and isinstance(value, int) and value & ~self._allowed_bits:
+            raise SerializationError(
+                f"a value of {self.name} has bits without a name: to allow that, pass the class to "
+                "register_type on the receiving system or client"
+            )
+        try:
+            if type(value) not in (int, str):
+                self._reject_unknown_object(value)
+            return self.cls(value)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
+            raise SerializationError(
+                f"{construction_error(self, error, {'value': value})}; the valid values are {listed(here)}"
+            ) from error
+
+    def _reject_unknown_object(self, value: object) -> None:
+        """Raise `ValueError` for a decoded object that is no member's value, before `enum` calls its repr."""
+        cls: Any = self.cls
+        if has_only_standard_types(value) or cls._missing_.__module__ != "enum":
+            return
+        if not any(member._value_ == value for member in self._by_name.values()):
+            raise ValueError("no member has this value")
+
+    def name_of(self, member: Any) -> str | list[str | int] | None:
+        """Return a member's name, a list of names for a `Flag`, or None if `_missing_` created the member."""
+        if self._is_flag and isinstance(member._value_, int):
+            names, rest = self._split(member._value_)
+            return [*names, rest] if rest else [*names]
+        name: str = getattr(member, "_name_", "")
+        return name if self._by_name.get(name) is member else None
+
+    def _split(self, value: int) -> tuple[list[str], int]:
+        """Split a `Flag` value into flag names and leftover unnamed bits.
+
+        A named combination of flags is included only if it covers a bit that is not yet accounted for.
+        """
+        flags = {flag._name_: flag._value_ for flag in self._by_name.values() if isinstance(flag._value_, int)}
+        names: list[str] = []
+        rest = value
+        for name, bits in sorted(flags.items(), key=lambda flag: (flag[1] < 0, flag[1].bit_count(), flag[0])):
+            if bits & value == bits and bits & rest:
+                names.append(name)
+                rest &= ~bits
+        return sorted(names), rest
+
+    def member_named(self, name: object) -> object:
+        """Return the enum member for a name or list of flag names, or raise `SerializationError`.
+
+        Unknown names are not passed to `_missing_`, because its substitute would overwrite the stored member
+        on the next save.
+        """
+        if not is_array(name):
+            return self._named(name)
+        if not self._is_flag:
+            return self._named(name[0] if len(name) == 1 else name)
+        rest = 0
+        if name and type(name[-1]) is int:  # bits that had no name when the value was written
+            rest = name.pop()
+        value = 0
+        for each in name:
+            value |= self._named(each)._value_
+        value |= rest  # last, because it may be very long
+        flags = self.member(value)
+        if self._split(value)[1] != rest or self.value_of(flags) != value:
+            raise SerializationError(
+                f"the bits {rest:#b} of {self.name} had no name when the value was encoded, but "
+                "mean something else in this application version: "
+                "assign different bits to the new flags"
+            )
+        return flags
+
+    def _named(self, name: object) -> Any:
+        if type(name) is not str or name not in self._by_name:
+            raise SerializationError(
+                f"{self.name} has no member {shown(name)}; the members are {listed(self._by_name)}. "
+                "Add the member; "
+                "if it was renamed, keep the old name as an alias: `OLD = NEW`"
+            )
+        return self._by_name[name]
+
+
+def deep_copy(value: object) -> object:
+    """Return a deep copy of `value`, or `value` itself if it cannot be copied."""
+    try:
+        return deepcopy(value)
+    except Exception:  # classes with a custom encoder need not support copying
+        return value
+
+
+def construction_error(
+    codec: DataclassCodec | EnumCodec, error: BaseException, fields: Mapping[str, object]
+) -> SerializationError:
+    """Wrap the exception that a user's constructor raised for `fields` in a `SerializationError`."""
+    return SerializationError(f"{codec.name} could not be created: {describe_error(error, codec.cls, fields)}")
+
+
+def listed(names: Iterable[object]) -> str:
+    """Format names as a comma-separated list for an error message."""
+    return clipped(", ".join(map(shown, names))) or "nothing"
+
+
+def is_sendable_class(cls: object) -> TypeGuard[type]:
+    """Return whether `cls` is a dataclass, named tuple, pydantic model or enum.
+
+    This avoids `isinstance`, because `cls` may be a lazy proxy that imports code on attribute access.
+    """
+    kind = type(cls)
+    found: Any = cls
+    return issubclass(kind, EnumType) or (issubclass(kind, type) and is_record(found))
+
+
+def constant_defaults(cls: Any) -> dict[str, object]:
+    """Return the field defaults that never vary. A log command may omit these fields (COMMIT-6)."""
+    return {
+        field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        for field in record_fields(cls)
+        if field.init and not _has_no_default(field) and not has_varying_default(field)
+    }
+
+
+def _getter(keys: tuple[str, ...]) -> Callable[[object], tuple[object, ...]]:
+    if len(keys) > 1:
+        return attrgetter(*keys)
+    if not keys:
+        return lambda value: ()
+    only = attrgetter(keys[0])
+    return lambda value: (only(value),)
+
+
+def _has_no_default(field: dataclasses.Field[Any]) -> bool:
+    return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
+
+
+def has_varying_default(field: dataclasses.Field[Any]) -> bool:
+    """Return whether the field's default may differ between nodes or over time."""
+    factory = field.default_factory
+    made = typing.get_origin(factory) or factory
+    return factory is not dataclasses.MISSING and made not in _CONSTANT_FACTORIES
+
+
+def _round_trips(cls: Any, keys: frozenset[str]) -> bool:
+    """Return whether a dataclass runs no user code when it is constructed or its fields are accessed."""
+    return (
+        type(cls) in (type, ABCMeta)
+        and has_generated(cls, "__init__")
+        and _parameters(cls.__init__) == keys  # `__init__` may be inherited
+        and getattr(cls, "__post_init__", None) is None
+        and (cls.__setattr__ is object.__setattr__ or has_generated(cls, "__setattr__"))
+        and has_plain_attributes(cls, keys)
+    )
+
+
+def has_plain_attributes(cls: Any, keys: Iterable[str]) -> bool:
+    """Return whether allocating an instance and reading the attributes in `keys` runs no user code."""
+    return (
+        cls.__new__ is object.__new__
+        and cls.__getattribute__ is object.__getattribute__
+        and not any(_is_computed(cls, key) for key in keys)
+    )
+
+
+def _parameters(method: FunctionType) -> frozenset[str]:
+    """Return a method's parameter names, excluding `self`."""
+    code = method.__code__
+    return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount])
+
+
+def _is_computed(cls: type, key: str) -> bool:
+    found: object = inspect.getattr_static(cls, key, None)
+    kind = type(found)
+    return hasattr(kind, "__get__") and kind is not MemberDescriptorType
+
+
+def _reject_unbuildable(cls: Any, at_init: frozenset[str]) -> None:
+    if issubclass(cls, _BUILTINS):
+        raise SerializationError(
+            f"{cls.__qualname__} is a dataclass that inherits from a built-in type; its content would be lost. "
+            "Store the content in a field instead"
+        )
+    for parameter in signature_of(cls).parameters.values():
+        if (
+            parameter.default is parameter.empty
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+            and parameter.name not in at_init
+        ):
+            raise SerializationError(
+                f"{cls.__qualname__} cannot be created from its fields: its constructor needs "
+                f"{parameter.name!r}, which is not a field; make it a field or give it a default"
+            )

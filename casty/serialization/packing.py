@@ -1,0 +1,647 @@
+"""Wrap the msgpack library with the extra validation that the specification requires.
+
+The library decodes in C, passes extension values to a hook, and rejects lengths that exceed the payload. It
+is too lenient in two ways, which `check_value` covers: it allows 1024 levels of nesting where PAYLOAD-6
+allows 256, and it decodes extension code -1 as a timestamp, which VALUE-4 forbids.
+
+The rest of the wire format uses msgpack only through this module.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import islice
+from types import MappingProxyType
+from typing import Any, Final, NoReturn, TypeGuard
+
+from msgpack import ExtType, Packer, Unpacker, unpackb
+from msgpack.exceptions import (
+    BufferFull,
+    ExtraData,
+    FormatError,
+    OutOfData,
+    StackError,
+)
+
+from casty.base._protocol import (
+    DEPTH_MAX,
+    EXT_BIGINT,
+    EXT_DATACLASS,
+    EXT_FROZENSET,
+    EXT_NAMES,
+    EXT_RAW,
+    EXT_SET,
+    FRAME_BYTES_MAX,
+    OPTIONAL_BYTES_MAX,
+    WEIGHT_MAX,
+)
+from casty.base.text import clipped, text_of
+from casty.errors import SerializationError
+from casty.serialization.hash_tables import ProbeBudget
+from casty.serialization.keys import check_keys
+
+type Extension = Any
+"""An undecoded extension value: a tuple of code and body, created by `extension`."""
+
+_CHECK_BYTES_MIN: Final = 1024
+"""Payloads up to this size skip `check_msgpack`: at worst they allocate 8 MiB (1024 levels of 1024 items)."""
+
+_LARGE_BYTES_MIN: Final = 16 * 1024
+"""Below this payload size, maps decode in milliseconds even if all their keys share a hash."""
+
+_FIELDS_MAX: Final = 64
+"""Maximum number of fields that `packed_field` scans. A hostile frame could have millions."""
+
+
+def pack(value: object) -> bytes:
+    """Encode plain values in the shortest msgpack form. Subclasses are encoded as their base type."""
+    try:
+        packer = _spare.pop()
+    except IndexError:
+        packer = Packer()
+    packed: bytes = packer.pack(value)
+    if len(packed) < _LARGE_BYTES_MIN:  # a packer's buffer never shrinks, so don't pool large ones
+        _spare.append(packer)
+    return packed
+
+
+_spare: Final[list[Packer]] = []
+"""Pool of idle packers. Creating a packer costs more than packing a small value."""
+
+
+def new_packer(default: Callable[[Any], Extension]) -> Callable[[object], bytes]:
+    """Create a non-reentrant pack function that calls `default` for types that msgpack does not support."""
+    packing: Callable[[object], bytes] = Packer(default=default, strict_types=True).pack
+    return packing
+
+
+def array_of_packed(items: list[bytes]) -> bytes:
+    """Build a msgpack array from elements that are already packed."""
+    head: bytes = Packer().pack_array_header(len(items))
+    return head + b"".join(items)
+
+
+def record_of_packed(name: str, fields: dict[str, bytes]) -> bytes:
+    """Encode a dataclass from its wire name and up to 15 fields that are already packed."""
+    body = bytes((0x80 + len(fields),)) + b"".join([pack(key) + value for key, value in fields.items()])
+    return pack(extension(EXT_DATACLASS, array_of_packed([pack(name), body])))
+
+
+def pack_values(values: list[Any]) -> bytes:
+    """Encode plain values as a concatenated msgpack stream."""
+    return pack(values)[len(Packer().pack_array_header(len(values))) :]
+
+
+def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
+    """Decode a trusted msgpack stream, yielding a list of values per chunk. Raise `ValueError` if invalid."""
+    unpacker: Any = Unpacker(max_buffer_size=0)
+    size = end = 0
+    for chunk in chunks:
+        unpacker.feed(chunk)
+        size += len(chunk)
+        values: list[Any] = []
+        for value in unpacker:
+            values.append(value)
+            end = unpacker.tell()
+        yield values
+    if end != size:
+        raise ValueError("the data ends inside a value")
+
+
+def unpack_values(data: bytes, count: int) -> list[Any]:
+    """Decode a trusted msgpack stream of exactly `count` plain values."""
+    values: list[Any] = unpackb(b"\xdd" + count.to_bytes(4) + data)  # the header of an array 32
+    return values
+
+
+def leading_string(data: bytes) -> str | None:
+    """Return the first element of an encoded array if it is a short string, and None for any other data.
+
+    Only the first 32 bytes are read, which is enough for a string of 22 bytes in any msgpack format.
+    """
+    start = data[:32]
+    unpacker: Any = Unpacker(max_buffer_size=len(start) + 1)
+    unpacker.feed(start)
+    try:
+        first = unpacker.unpack() if unpacker.read_array_header() else None
+    except Exception:  # msgpack raises several unrelated types for invalid or incomplete data
+        return None
+    return first if type(first) is str else None
+
+
+class PairSplitter:
+    """Splits an untrusted stream of msgpack bins into groups of whole pairs.
+
+    The first pair is a group of its own. Later groups end once they have `group_bytes` bytes. An array or map
+    is refused at its header, so memory use is proportional to the bytes of one chunk and one group.
+    """
+
+    def __init__(self, group_bytes: int) -> None:
+        self._group_bytes = group_bytes
+        # The limits refuse every container that has elements, and the hooks refuse the empty ones.
+        self._unpacker = Unpacker(
+            max_buffer_size=0,
+            max_array_len=0,
+            max_map_len=0,
+            max_str_len=0,
+            max_ext_len=0,
+            list_hook=_refuse_container,
+            object_hook=_refuse_container,
+        )
+        self._unsplit = bytearray()
+        self._values: list[Any] = []
+        self._group_start = 0
+        self._pair_end = 0
+
+    def feed(self, chunk: bytes) -> list[tuple[list[bytes], bytes]]:
+        """Return the values and original bytes of each group that ends in the stream's next chunk.
+
+        Raise `ValueError` if the stream contains anything but bins.
+        """
+        groups: list[tuple[list[bytes], bytes]] = []
+        unpacker = self._unpacker
+        values = self._values
+        pair_end = self._pair_end
+        group_end = self._group_start + self._group_bytes if self._group_start else 0
+        self._unsplit += chunk
+        try:
+            unpacker.feed(chunk)
+            for value in unpacker:
+                values.append(value)
+                if len(values) % 2:
+                    continue
+                pair_end = unpacker.tell()
+                if pair_end >= group_end:
+                    groups.append(self._take_group(pair_end))
+                    values = self._values
+                    group_end = pair_end + self._group_bytes
+        except BufferFull:
+            raise ValueError("it contains a value that is too long to decode") from None
+        except ValueError:
+            raise ValueError(_NOT_A_BIN) from None
+        self._pair_end = pair_end
+        return groups
+
+    def finish(self) -> list[tuple[list[bytes], bytes]]:
+        """Return the last group, if there is one. Raise `ValueError` if it is malformed or incomplete."""
+        if len(self._unsplit) != self._pair_end - self._group_start:
+            raise ValueError("it ends inside a pair of values")
+        return [self._take_group(self._pair_end)] if self._values else []
+
+    def _take_group(self, end: int) -> tuple[list[bytes], bytes]:
+        values = self._values
+        if not {bytes}.issuperset(map(type, values)):
+            raise ValueError(_NOT_A_BIN)
+        size = end - self._group_start
+        data = bytes(memoryview(self._unsplit)[:size])
+        del self._unsplit[:size]
+        self._values = []
+        self._group_start = end
+        return values, data
+
+
+_NOT_A_BIN: Final = "it contains a value that is not a msgpack bin"
+
+
+def _refuse_container(container: object) -> NoReturn:
+    raise ValueError(_NOT_A_BIN)
+
+
+class ScalarReader:
+    """Reads untrusted msgpack one header or scalar at a time, so that the caller dictates its form.
+
+    The methods raise `ValueError`, or msgpack's `OutOfData`, if the data does not have the requested form.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._unpacker = _reader(data)
+
+    def array_length(self) -> int:
+        """Read the header of an array, and return its number of elements."""
+        length: int = self._unpacker.read_array_header()
+        return length
+
+    def map_length(self) -> int:
+        """Read the header of a map, and return its number of pairs."""
+        length: int = self._unpacker.read_map_header()
+        return length
+
+    def scalar(self) -> object:
+        """Read a value that is not an array, a map or an extension value."""
+        offset = self._unpacker.tell()
+        if offset < len(self._data) and self._data[offset] in _CONTAINERS:
+            raise ValueError(f"the value at offset {offset} is an array, a map or an extension value")
+        return self._unpacker.unpack()
+
+    def finish(self) -> None:
+        """Check that all of the data has been read."""
+        if self._unpacker.tell() != len(self._data):
+            raise ValueError("bytes follow the value")
+
+
+def extension(code: int, body: bytes) -> Extension:
+    """Create a msgpack `ExtType`, skipping its argument validation, which costs as much as packing."""
+    made: Extension = _new(ExtType, (code, body))
+    return made
+
+
+class NestingError(ValueError):
+    """The value is nested deeper than the specification allows."""
+
+    def __init__(self) -> None:
+        super().__init__(f"it is nested deeper than {DEPTH_MAX} levels")
+
+
+class TimestampError(ValueError):
+    """The value contains msgpack's own timestamp, extension code -1."""
+
+    def __init__(self) -> None:
+        super().__init__("extension code -1 is not defined by the protocol")
+
+
+class UnusualKeyError(ValueError):
+    """A map has a key that is neither str nor bytes, so it must be decoded with `unpack_checked`."""
+
+
+def unpack_on_heap(data: bytes, **options: Any) -> Any:
+    """Like msgpack's `unpackb`, but keep the parser's state on the heap."""
+    unpacker: Any = Unpacker(max_buffer_size=max(len(data), 1), **options)
+    unpacker.feed(data)
+    try:
+        value = unpacker.unpack()
+    except OutOfData:
+        raise ValueError("Unpack failed: incomplete input") from None
+    end = unpacker.tell()
+    if end != len(data):
+        raise ExtraData(value, data[end:])
+    return value
+
+
+# `unpackb` takes about 40 KiB of the C stack, and a hook calls it again for each nested extension value. A
+# thread on Windows has only 2 MB, so a valid value of 50 nested tuples would crash the process.
+_unpack_recursive: Final[Any] = unpack_on_heap if sys.platform == "win32" else unpackb
+
+unpack_small: Final[Any] = _unpack_recursive
+"""Decodes a small payload without validating it first. Raises `ValueError` unless keys are str or bytes."""
+
+
+type MakeMap = Callable[[list[tuple[Any, Any]]], dict[Any, Any]]
+
+
+def map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Build a dict from decoded key-value pairs. Raise `ValueError` if keys collide (VALUE-6)."""
+    check_keys([key for key, _ in pairs])
+    return dict(pairs)
+
+
+def unpack(
+    data: bytes, extension_hook: Callable[[int, bytes], object] = extension, make_map: MakeMap = map_of
+) -> object:
+    """Decode exactly one msgpack value.
+
+    Exceptions from `extension_hook` propagate, and passing a hook may also cause `UnusualKeyError`. Use
+    `broken_rule` to explain any other exception.
+    """
+    if len(data) > _CHECK_BYTES_MIN:
+        check_msgpack(data)
+    if extension_hook is extension:
+        return unpackb(data, ext_hook=extension_hook, strict_map_key=False)
+    if len(data) > _LARGE_BYTES_MIN:
+        return _unpack_recursive(
+            data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False
+        )
+    try:
+        return _unpack_recursive(data, ext_hook=extension_hook)
+    except ValueError as error:
+        if "not allowed for map key" in str(error):
+            raise UnusualKeyError from None
+        raise
+
+
+def unpack_checked(
+    data: bytes, extension_hook: Callable[[int, bytes], object], make_map: MakeMap = map_of
+) -> object:
+    """Decode one msgpack value, rejecting map keys that collide (VALUE-6). Twice as slow as `unpack`."""
+    if len(data) > _CHECK_BYTES_MIN:
+        check_msgpack(data)
+    return _unpack_recursive(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
+
+
+def unpack_pairs(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
+    """Decode one msgpack value, with each map as a tuple of pairs, so that no key is hashed or dropped."""
+    if len(data) > _CHECK_BYTES_MIN:
+        check_msgpack(data)
+    return _unpack_recursive(data, ext_hook=extension_hook, object_pairs_hook=tuple, strict_map_key=False)
+
+
+def unpack_untrusted(data: bytes) -> object:
+    """Like `unpack` without a hook, but raise `TooSlowError` for a map that is slow to build (CLIENT-6)."""
+    if len(data) <= _CHECK_BYTES_MIN:
+        return unpack(data)
+    probes = ProbeBudget()
+
+    def make_map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        probes.charge_dict([key for key, _ in pairs])
+        return dict(pairs)
+
+    return unpack_checked(data, extension, make_map)
+
+
+def check_msgpack(data: bytes) -> None:
+    """Raise a msgpack error unless `data` is exactly one well-formed value.
+
+    No objects are built, so a forged length cannot trigger a large allocation. Valid msgpack that Python
+    cannot represent, such as a map with an array as a key, is accepted.
+    """
+    unpacker = _reader(data)
+    unpacker.skip()
+    end = unpacker.tell()
+    if end != len(data):
+        raise ExtraData(None, data[end:])
+
+
+def is_packed_map(data: bytes) -> bool:
+    """Return whether `data` starts with a msgpack map header."""
+    return 0x80 <= data[0] <= 0x8F or data[0] in (0xDE, 0xDF)
+
+
+def split_map(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key-value pairs of a msgpack map without decoding them."""
+    unpacker = _reader(data)
+    for _ in range(unpacker.read_map_header()):
+        start = unpacker.tell()
+        unpacker.skip()
+        middle = unpacker.tell()
+        unpacker.skip()
+        yield data[start:middle], data[middle : unpacker.tell()]
+
+
+def packed_field(data: bytes, name: str) -> bytes | None:
+    """Return the undecoded value of the key `name` in a msgpack map.
+
+    Returns None if `data` is not a map, or the key is not among its first `_FIELDS_MAX` well-formed fields.
+    """
+    try:
+        if not is_packed_map(data):
+            return None
+        fields = islice(split_map(data), _FIELDS_MAX)
+        return next((value for key, value in fields if key == pack(name)), None)
+    except Exception:  # any error means that the data is invalid
+        return None
+
+
+def _reader(data: bytes) -> Any:
+    unpacker = Unpacker(max_buffer_size=max(len(data), 1))
+    unpacker.feed(data)
+    return unpacker
+
+
+def has_form(value: Any, forms: Container[tuple[object, ...]]) -> TypeGuard[list[Any]]:
+    """Return whether `value` is a list whose element types match one of the tuples in `forms`.
+
+    This is four times as fast as a `match` statement.
+    """
+    return value.__class__ is list and (*map(type, value),) in forms
+
+
+def is_array(value: object) -> TypeGuard[list[Any]]:
+    """Return whether `value` is a decoded msgpack array."""
+    return type(value) is list
+
+
+def is_map(value: object) -> TypeGuard[dict[Any, Any]]:
+    """Return whether `value` is a decoded msgpack map."""
+    return type(value) is dict
+
+
+def broken_rule(error: Exception) -> tuple[str, str]:
+    """Translate an exception from `unpack` into the id of the violated spec rule and an explanation."""
+    text = text_of(error)
+    match error:
+        case ExtraData():
+            return "FRAME-5", "bytes follow the value"
+        case FormatError():
+            return "FRAME-5", "0xc1 is not a msgpack format"
+        case UnicodeDecodeError():
+            return "PAYLOAD-4", f"the str {bytes(error.object[:32])!r} is not UTF-8 at byte {error.start}"
+        case StackError() | RecursionError():
+            return "PAYLOAD-6", "it has too many levels of nesting"
+        case OutOfData():
+            return "PAYLOAD-6", "it is shorter than its declared length"
+        case ValueError() if "incomplete" in text or "exceeds" in text:
+            return "PAYLOAD-6", "it is shorter than its declared length"
+        case TypeError() if "unhashable" in text:
+            return "PAYLOAD-1", "a map has an array or a map as a key"
+        case _:
+            return "PAYLOAD-2", clipped(text)
+
+
+def check_value(data: bytes) -> None:
+    """Raise `NestingError` if `data` is nested too deeply, or `TimestampError` for a msgpack timestamp.
+
+    Walking the data in Python is slower than decoding it in C, so it happens only when a quick byte search
+    cannot rule out both problems. Malformed msgpack is left for the decoder to reject.
+    """
+    if len(data) <= DEPTH_MAX:  # each level needs a byte, so there cannot be too many levels
+        is_suspect = 0xFF in data and TIMESTAMP.search(data) is not None
+    else:
+        is_suspect = _may_nest_too_deep(data) or _may_hold_timestamp(data)
+    if is_suspect:
+        try:
+            _walk(data)
+        except IndexError:
+            pass  # truncated data, for which the decoder gives a better error
+
+
+_CONTAINERS: Final = bytes((*range(0x80, 0xA0), 0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9), *range(0xDC, 0xE0)))
+"""First bytes of maps, arrays and extension values."""
+
+
+def _may_nest_too_deep(data: bytes) -> bool:
+    return len(data) - len(data.translate(None, _CONTAINERS)) > DEPTH_MAX
+
+
+TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd4-\xd8].)|(?<=\xc7..)|(?<=\xc8...)|(?<=\xc9.....))", re.DOTALL)
+"""Matches an extension header with code -1. Starting at the rare 0xFF byte keeps the search fast."""
+_LOOKS_MAX: Final = 16
+
+
+def _may_hold_timestamp(data: bytes) -> bool:
+    at = data.find(0xFF)
+    for _ in range(_LOOKS_MAX):
+        if at < 0:
+            return False
+        if TIMESTAMP.match(data, at):
+            return True
+        at = data.find(0xFF, at + 1)
+    return True
+
+
+def _walk(data: bytes) -> None:
+    """Scan msgpack data for excessive nesting and timestamps, without decoding it.
+
+    An extension value counts as one level, and an array or map in its body as another.
+    """
+    outer: list[tuple[int, int]] = []
+    missing = 1  # values left to read in the innermost container
+    end = 0  # where that container ends, if it is an extension value
+    at = 0
+    while True:
+        while missing == 0:
+            if not outer:
+                return
+            at = max(at, end)
+            missing, end = outer.pop()
+        missing -= 1
+        byte = data[at]
+        if size := _SIZES[byte]:
+            at += size
+        elif width := _BLOB_WIDTHS.get(byte):
+            at += 1 + width + int.from_bytes(data[at + 1 : at + 1 + width])
+        else:
+            if len(outer) == DEPTH_MAX:
+                raise NestingError
+            outer.append((missing, end))
+            missing, at, end = _open(data, at)
+
+
+def _open(data: bytes, at: int) -> tuple[int, int, int]:
+    """Parse the container header at offset `at` into (value count, start offset, end offset).
+
+    The end offset is known only for extension values, and is 0 for arrays and maps.
+    """
+    byte = data[at]
+    if byte < 0xA0:
+        count = byte & 0x0F
+        if byte < 0x90:  # a map has two values per entry
+            count *= 2
+        return count, at + 1, 0
+    width = _COUNT_WIDTHS.get(byte)
+    if width:
+        start = at + 1 + width
+        count = int.from_bytes(data[at + 1 : start])
+        if byte >= 0xDE:  # map 16 or map 32
+            count *= 2
+        return count, start, 0
+    width = _EXT_WIDTHS.get(byte, 0)
+    start = at + 2 + width
+    if width:
+        length = int.from_bytes(data[at + 1 : at + 1 + width])
+    else:
+        length = _FIXEXT_LENGTHS[byte]
+    code = data[start - 1]
+    if code == 0xFF:
+        raise TimestampError
+    return int(code in _PACKED), start, start + length
+
+
+CHEAP_BYTES_MAX: Final = 256
+"""Data up to this size is always cheap to decode, so callers can skip `decoding_cost`."""
+
+_FLAT_BYTES_MAX: Final = 4096
+_FLAT_SETS_MAX: Final = 8
+"""Data within both of these limits (size and number of frozensets) is given a decoding cost of zero."""
+
+_CONTAINER_COST: Final = 3
+_EXTENSION_COST: Final = 8
+_TIMESTAMP_COST: Final = 1024
+"""The decoding cost of a msgpack timestamp, which is never valid in Casty.
+
+The cost is high because a map with colliding timestamp keys takes quadratic time to decode.
+"""
+_COPIED_BYTES: Final = 256
+_SET_FACTOR: Final = 3
+_SQUARED_INTEGER_BYTES: Final = 128
+"""Divides the squared length of a big integer. Comparing one with a Decimal takes quadratic time."""
+_FREE_RECORD_DEPTH: Final = 4
+"""Each dataclass nested deeper than this adds to the cost of its contents, because it may copy them."""
+_MARK: Final = ord("?")
+"""The last byte of an optional field's name. Such a field holds nested msgpack (spec COMMIT-8)."""
+
+
+def decoding_cost(data: bytes, limit: int) -> int:
+    """Estimate the time and memory needed to decode `data`, without decoding it (spec CLIENT-6).
+
+    One unit is the cost of decoding one number; trivially cheap data costs 0. Counting stops soon after
+    `limit` is exceeded. For malformed data, the estimate covers whatever a decoder could reach.
+    """
+    if len(data) <= _FLAT_BYTES_MAX and data.count(EXT_FROZENSET) <= _FLAT_SETS_MAX:
+        return 0
+    cost = 0
+    sizes = _SIZES
+    parts = [(0, len(data), 1, 0)]  # ranges left to scan: (start, end, cost multiplier, enclosing dataclasses)
+    while parts:
+        at, end, factor, records = parts.pop()
+        is_body = at > 0
+        while at < end and cost <= limit:
+            byte = data[at]
+            if size := sizes[byte]:
+                at += size
+                cost += factor
+            elif byte < 0xA0 or byte >= 0xDC:
+                at += 1 + _COUNT_WIDTHS.get(byte, 0)
+                cost += factor * _CONTAINER_COST
+            elif width := _BLOB_WIDTHS.get(byte):
+                size = int.from_bytes(data[at + 1 : at + 1 + width])
+                is_marked = is_body and data[at - 1] == _MARK and byte < 0xD9 and size <= OPTIONAL_BYTES_MAX
+                at += 1 + width + size
+                cost += factor * (_EXTENSION_COST * size + 1 if is_marked else 1)
+            else:
+                width = _EXT_WIDTHS.get(byte, 0)
+                start = at + 2 + width
+                if width:
+                    at = start + int.from_bytes(data[at + 1 : start - 1])
+                else:
+                    at = start + _FIXEXT_LENGTHS[byte]
+                if at <= end:
+                    code = data[start - 1]
+                    cost += factor * _EXTENSION_COST + (at - start) // _COPIED_BYTES
+                    if code == 0xFF:
+                        cost += _TIMESTAMP_COST
+                    elif code in (EXT_SET, EXT_FROZENSET):  # every enclosing set checks its elements again
+                        parts.append((start, at, factor + _SET_FACTOR, records))
+                    elif code == EXT_DATACLASS:
+                        parts.append((start, at, factor + (records >= _FREE_RECORD_DEPTH), records + 1))
+                    elif code == EXT_BIGINT:
+                        cost += (at - start) ** 2 // _SQUARED_INTEGER_BYTES
+                    elif code in _PACKED:
+                        parts.append((start, at, factor, records))
+    return cost
+
+
+def decoding_cost_limit(frame_bytes_max: int) -> int:
+    """Return the maximum decoding cost of a client's value, scaled up if the frame size limit was raised."""
+    return max(WEIGHT_MAX, WEIGHT_MAX * frame_bytes_max // FRAME_BYTES_MAX)
+
+
+def too_expensive_error(limit: int) -> SerializationError:
+    """Create the error for a value whose decoding cost exceeds `limit`."""
+    return SerializationError(
+        f"the value is too expensive to decode: it exceeds the cost of {limit:,} numbers. Send it in "
+        "pieces or as bytes, or raise max_frame_size on the receiver"
+    )
+
+
+_SIZES: Final = (
+    *(1 for _ in range(0x80)),  # small integers
+    *(0 for _ in range(0x80, 0xA0)),  # small maps and arrays
+    *range(1, 33),  # short strs
+    *(1, 1, 1, 1),  # nil, a format never used, false, true
+    *(0, 0, 0, 0, 0, 0),  # bins and extension values
+    *(5, 9, 2, 3, 5, 9, 2, 3, 5, 9),  # floats and integers
+    *(0 for _ in range(0xD4, 0xE0)),  # extension values, strs, arrays, maps
+    *(1 for _ in range(0xE0, 0x100)),  # small negative integers
+)
+"""The size of a msgpack value, indexed by its first byte; 0 if that byte alone does not determine it."""
+_BLOB_WIDTHS: Final = MappingProxyType({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4})
+_COUNT_WIDTHS: Final = MappingProxyType({0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4})
+_EXT_WIDTHS: Final = MappingProxyType({0xC7: 1, 0xC8: 2, 0xC9: 4})
+_FIXEXT_LENGTHS: Final = MappingProxyType({0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16})
+_PACKED: Final = EXT_NAMES.keys() - EXT_RAW
+"""Extension codes whose bodies are msgpack."""
+
+
+_new: Final[Any] = tuple.__new__  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]

@@ -1,0 +1,698 @@
+"""Track which classes a node sends and accepts, and the names that identify them on the wire.
+
+A name received from the network never triggers an import. It is looked up among the registered classes and,
+if its package is trusted, among the dataclasses and enums that are already imported (VALUE-2). In this
+module, "dataclass" includes named tuples and pydantic models.
+
+The messages and replies of members may also contain any other imported class that is plain (`plain_classes`).
+Clients are held to a stricter rule: they may name only the classes that the application declared (CLIENT-7).
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from enum import EnumType
+from typing import Any, cast, get_origin
+from weakref import WeakKeyDictionary
+
+from casty.base.text import shown
+from casty.errors import ApplicationError, SerializationError, UnknownTypeError
+from casty.serialization.application_errors import error_classes, error_codec
+from casty.serialization.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
+from casty.serialization.declarations import Declarations, UndeclaredTypeError
+from casty.serialization.extensions import COLLECTIONS, ENCODERS
+from casty.serialization.introspection import Namespace, is_class, module_of, mro_of, namespace_of, qualname_of
+from casty.serialization.module_snapshot import ModuleSnapshot
+from casty.serialization.plain_classes import find_custom_code, has_custom_default
+from casty.serialization.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
+from casty.serialization.records import is_named_tuple, is_validated, record_fields
+from casty.serialization.round_trip import PLAIN
+from casty.serialization.type_hints import all_classes_in, base_arguments, classes_in
+
+_MAIN = "__main__"
+_MAINS = (_MAIN, "__mp_main__")
+"""Names of the main module: in the parent process, and in `multiprocessing` children (spawn or forkserver)."""
+
+_BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset, bytearray, memoryview, object}
+"""Types that cannot be registered with `encode` and `decode`."""
+
+_MARKERS = ("__dataclass_fields__", "_field_defaults", "__pydantic_fields__", "_member_map_")
+"""The class attributes that identify dataclasses, named tuples, pydantic models and enums."""
+
+_ADVICE = (
+    "import its module before such messages arrive, and register it with system.register_type(...) or list "
+    "its package in trusted_modules"
+)
+_RENAME_ADVICE = "if it was renamed, register the class under this name"
+_CLIENT_ADVICE = (
+    "name it in the annotations of a message, reply or job, or register it on the receiving nodes with "
+    "system.register_type(...)"
+)
+ADVICE_ON_SCRIPTS = (
+    f"a program that runs as a script calls its own module {_MAIN}; start it with `python -m MODULE`, or "
+    "define the class in a module that all programs import"
+)
+"""Advice for a class whose wire name depends on whether its module is imported or run as a script."""
+
+
+class TypeRegistry:
+    """The classes that one actor system can serialize and deserialize.
+
+    If `trusted_modules` is given, exactly those packages and modules are trusted. Otherwise the registry
+    trusts the top-level package of the apply callback and of every type that is registered, used by a spawned
+    actor, or sent from this node.
+    """
+
+    def __init__(self, trusted_modules: Iterable[str] | None = None) -> None:
+        if isinstance(trusted_modules, str):  # a str is an iterable of letters, too
+            raise TypeError(f"trusted_modules must be a collection of names, not {trusted_modules!r}")
+        self._trusted: tuple[str, ...] | None = None
+        if trusted_modules is not None:
+            self._trusted = tuple(map(_name_to_import, trusted_modules))
+        self._packages: set[str] = set()
+        self._sent: set[str] = set()
+        """Packages that are trusted only because one of their types was sent."""
+        self._plain_codecs: dict[str, DataclassCodec | EnumCodec] = {}
+        """The restricted codecs of the classes that were accepted only because they are plain, by wire name."""
+        self._chosen_by_peers: set[type] = set()
+        """The classes whose instances those codecs have produced. Sending one grants no trust."""
+        self._passed_on: set[str] = set()
+        """The wire names of those that this node has encoded, and may have to read back from the store."""
+        self._admitted: dict[str, type] = {}
+        """Types that are registered or used in a spawned actor's messages, by all their names."""
+        self._common: set[type] = set()
+        """Types that are registered or used by the apply callback. Identically configured members share them.
+        """
+        self._common_packages: set[str] = set()
+        self._loaded_at_setup: frozenset[str] | None = None
+        """The modules that had been imported when the apply callback was set, or None until then."""
+        self._codecs: dict[type, DataclassCodec | EnumCodec] = {}
+        self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
+        self._converted: dict[type, ConvertedCodec] = {}
+        """The classes that are registered with `encode` and `decode`."""
+        self._names: tuple[object, dict[str, set[str]]] = None, {}
+        """The cache key and cached result of `names()`."""
+        self._watched: dict[str, tuple[Namespace, str, object]] = {}
+        """Classes watched for a module reload: wire name -> (module namespace, attribute, last seen value)."""
+        self._in_main: dict[str, tuple[Namespace, str]] = {}
+        """The admitted classes that a notebook may redefine: wire name -> (module namespace, qualname)."""
+        self._redefined: dict[type, DataclassCodec | EnumCodec] = {}
+        """The codecs of their later definitions."""
+        self._admitted_actors: WeakKeyDictionary[Any, ModuleSnapshot] = WeakKeyDictionary()
+        """The actor classes whose message types need not be admitted again while their snapshot is current."""
+        self._observers: list[Callable[[], None]] = []
+        self._own: set[object] = set()
+        self._declarations = Declarations()
+        self._declared_names: set[str] = set()
+        """The wire names that clients have used and that turned out to be declared."""
+        self._error_names: dict[type, str] = {}
+        self._errors_by_name: dict[str, type[ApplicationError]] = {}
+        self.add_own(error_codec(self.error_name, self.error_named))
+
+    def error_name(self, cls: type) -> str:
+        """Return the wire name of an `ApplicationError` subclass."""
+        return self._error_names.get(cls) or wire_name(cls)
+
+    def error_named(self, name: str) -> type[ApplicationError] | None:
+        """Look up an error class by wire name, preferring a registered class, then the newest definition."""
+        loaded = [cls for cls in error_classes() if wire_name(cls) == name]
+        return self._errors_by_name.get(name) or (loaded[-1] if loaded else None)
+
+    def add_own(self, codec: DataclassCodec) -> None:
+        """Register one of Casty's internal types, which every member has, without trusting its package."""
+        cls: Any = codec.cls
+        self._own.add(cls)
+        self._codecs[cls] = self._codecs_by_name[codec.name] = codec
+
+    def register[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
+        """Accept `cls` in messages, optionally under the custom wire name `name`.
+
+        With `encode` and `decode`, instances are sent as the value that `encode` returns. Without them, the
+        class's package becomes trusted.
+
+        Raises:
+            TypeError: The class is built in, or needs `encode` and `decode` and one of them is missing.
+            ValueError: The name is taken, a class defined in a function is given no name, or `encode` and
+                `decode` are given after the class was sent or registered without them.
+        """
+        self._check_conversion(cls, encode, decode)
+        if name is None and is_local(cls):
+            raise ValueError(f"{cls.__qualname__} is local to a function; pass a name to register_type")
+        known = (self._admitted | self._errors_by_name).get(name or wire_name(cls), cls)
+        if wire_name(known) != wire_name(cls):
+            raise ValueError(f"{name!r} is already registered for {known!r}; choose another name for {cls!r}")
+        self._declarations.add(cls)
+        if _is_error(cls):
+            self._name_error(cls, name or wire_name(cls))
+            if not is_sendable_class(cls):
+                return
+        if encode is not None and decode is not None:
+            converted = self._converted.setdefault(cls, ConvertedCodec(cls, "", encode, decode))
+            # Update the codec in place, because generated encoders hold a reference to it.
+            converted.encode = encode
+            converted.decode = decode
+            self._codecs[cls] = converted
+        codec = self._codecs.get(cls) or self._codecs.setdefault(cls, _new_codec(cls, ""))
+        codec.name = name or wire_name(cls)
+        self._admit(cls, codec.name)
+        if not is_local(cls):
+            self._admit(cls, wire_name(cls))
+        self._admit_replies(cls)
+        self._common.add(cls)
+        if cls not in self._converted:
+            self._common_packages.add(_package(wire_name(cls)))
+        self._notify()
+
+    def _notify(self) -> None:
+        for observer in self._observers:
+            observer()
+
+    def _name_error(self, cls: Any, name: str) -> None:
+        self._error_names[cls] = name
+        self._errors_by_name[name] = cls
+
+    def on_register(self, observer: Callable[[], None]) -> None:
+        """Call `observer` whenever the mapping between classes and wire names may have changed."""
+        self._observers.append(observer)
+
+    def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
+        if encode is None and decode is None:
+            has_codec = _is_error(cls) or (isinstance(cls, type) and cls in self._converted)
+            if not has_codec and not is_sendable_class(cls):
+                raise TypeError(
+                    f"without encode and decode, only dataclasses and enums can be registered, not {cls!r}"
+                )
+        elif not (callable(encode) and callable(decode)):
+            raise TypeError(f"encode and decode must both be functions, got {encode!r} and {decode!r}")
+        elif not isinstance(cls, type) or cls in _BUILT_IN:
+            raise TypeError(
+                f"{cls!r} cannot be registered with encode and decode; pass a class that Casty does not "
+                "already serialize natively"
+            )
+        elif cls in self._codecs and cls not in self._converted:
+            raise ValueError(
+                f"{cls!r} is already serialized field by field; register encode and decode before its first use"
+            )
+
+    def sent_as(self, cls: type) -> type | None:
+        """Return the class whose codec serializes `cls`, or None if there is no such class.
+
+        The result is either `cls` itself or a base class that has a custom encoder.
+        """
+        if ApplicationError in cls.__mro__:
+            return ApplicationError
+        if is_sendable_class(cls):
+            return cls
+        return next((base for base in cls.__mro__ if base in self._converted), None)
+
+    def admit(self, *hints: object, for_replies: bool = False) -> None:
+        """Accept an actor's message types, and every dataclass and enum in their field annotations.
+
+        A hint is anything that `Actor[...]` allows: a class, union, alias or generic. With `for_replies`, the
+        types are replaced when their module is reloaded. Otherwise they stay fixed, because a running actor
+        still expects the original classes.
+        """
+        self._admit_classes(all_classes_in(hints), for_replies=for_replies)
+
+    def admit_actor(self, kind: Any, hint_of: Callable[[Any], object]) -> None:
+        """Accept the message types of an actor that is being spawned, and trust its package.
+
+        Reading annotations costs far more than a spawn, so it is repeated only if the result may differ.
+
+        Args:
+            kind: The actor's class, or an alias such as `Box[int]`.
+            hint_of: Returns the message type of `kind`.
+        """
+        snapshot = self._admitted_actors.get(kind)
+        if snapshot is not None and snapshot.is_current():
+            return
+        actor_class = get_origin(kind) or kind
+        self.trust(actor_class)
+        classes = all_classes_in([hint_of(kind)])
+        self._admit_classes(classes, for_replies=False)
+        bases = {base for cls in (actor_class, *classes) for base in cls.__mro__}
+        self._admitted_actors[kind] = ModuleSnapshot(
+            (base, namespace_of(sys.modules.get(base.__module__))) for base in bases
+        )
+
+    def _admit_classes(self, classes: Iterable[type], *, for_replies: bool) -> None:
+        for cls in classes:
+            self._declarations.add(cls)
+            if is_sendable_class(cls) and not is_local(cls) and cls not in self._own:
+                before = self._codecs_by_name.get(wire_name(cls))
+                self._admit(cls, wire_name(cls))
+                if for_replies:
+                    self._watch_reload(cls)
+                if before is not None and before.cls is not cls:  # its module was reloaded
+                    self._notify()
+
+    def trust(self, cls: type) -> None:
+        """Trust the top-level package of `cls`. This has no effect if `trusted_modules` was given."""
+        self._packages.add(_package(wire_name(cls)))
+
+    def admit_commands(self, callback: object, *hints: object) -> None:
+        """Accept the types in the annotations of the apply `callback`, and trust its package.
+
+        Every member calls this on startup before it decodes log commands, so all members share the types that
+        are accepted and imported at this point. Types that a node accepts later, for its own actors, may be
+        unknown to other members.
+        """
+        while isinstance(callback, functools.partial):
+            callback = callback.func
+        module: object = getattr(callback, "__module__", None)
+        if isinstance(module, str):
+            self._packages.add(_package(_name_to_import(module)))
+            self._common_packages.add(_package(_name_to_import(module)))
+        self._common |= {cls for cls in classes_in(hints) if not is_local(cls)}
+        self._loaded_at_setup = frozenset(sys.modules)
+        self.admit(*hints)
+
+    def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
+        """Return the codec for sending instances of `cls`, or raise `SerializationError`."""
+        codec = self._codecs.get(cls)
+        if codec is None:
+            codec = self._codecs[cls] = _new_codec(cls, self._name_to_send(cls))
+            if cls in self._chosen_by_peers and not self._is_accepted(codec.name):
+                # A peer must not be able to make a package trusted by having its own value echoed.
+                self._passed_on.add(codec.name)
+                if isinstance(codec, PydanticCodec):
+                    codec.restrict(())  # models are validated when they are sent, too
+            else:
+                self._sent.add(_package(wire_name(cls)))
+                self._admit_replies(cls)
+        return codec
+
+    def is_common(self, cls: type) -> bool:
+        """Return whether every identically configured member accepts `cls`, whichever actors it runs."""
+        if cls in self._common or cls in self._own:
+            return True
+        was_loaded = self._loaded_at_setup is None or cls.__module__ in self._loaded_at_setup
+        return was_loaded and self._is_trusted(wire_name(cls), self._common_packages)
+
+    def common_types(self) -> dict[str, type]:
+        """Return the classes that every identically configured member accepts, by wire name.
+
+        Casty's internal types are omitted, because applications do not use them in commands. A class with a
+        custom encoder is listed as `Converted`, its wire representation.
+        """
+        found = {name: cls for name, cls in self._admitted.items() if cls in self._common}
+        found |= self._loaded_in(self._loaded_at_setup or (), self._common_packages)
+        return {name: Converted if cls in self._converted else cls for name, cls in found.items()}
+
+    def accepted_types(self) -> dict[str, type]:
+        """Return every application class that this node can decode now, including errors, by wire name."""
+        found: dict[str, type] = {wire_name(cls): cls for cls in error_classes()}
+        found.update(self._errors_by_name)
+        found.update(self._loaded_in(tuple(sys.modules), self._packages | self._sent))
+        return found | self._admitted
+
+    def conversion_of(self, cls: type) -> tuple[object, object] | None:
+        """Return the `encode` and `decode` functions that `cls` was registered with, if any."""
+        codec = self._converted.get(cls)
+        if codec is None:
+            return None
+        return codec.encode, codec.decode
+
+    def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec for a received wire name. Raise `UnknownTypeError` if the type is not accepted."""
+        if name in self._watched:
+            namespace, key, value = self._watched[name]
+            if key in namespace and namespace[key] is not value:
+                self._reload(name)
+        codec = self._codecs_by_name.get(name)
+        if codec is None and name in self._passed_on:
+            codec = self._plain_codec_named(name)
+        if codec is None:
+            cls = self._find(name)
+            if name not in self._admitted:
+                self._watch_reload(cls)
+            codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
+        return codec
+
+    def member_codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec for a wire name in a member's message or reply (VALUE-2).
+
+        Raises:
+            UnknownTypeError: The type is neither accepted by `codec_named` nor an imported, plain class.
+        """
+        # Every remote message passes through here, so the common case avoids a call to `codec_named`.
+        if name in self._watched:
+            namespace, key, value = self._watched[name]
+            if key in namespace and namespace[key] is not value:
+                self._reload(name)
+        codec = self._codecs_by_name.get(name) or self._plain_codec_named(name) or self.codec_named(name)
+        if name in self._in_main:
+            return self._newest_definition(name, codec)
+        return codec
+
+    def _newest_definition(self, name: str, codec: DataclassCodec | EnumCodec) -> DataclassCodec | EnumCodec:
+        """Return `codec`, or the codec of the class that has replaced its class in the main module.
+
+        After a notebook cell is rerun, `case Ping()` in a running actor refers to the new class. An instance of
+        the old one would pass the actor's type check, match nothing, and leave its sender to time out. One of
+        the new class fails that check, with an error that explains the redefinition.
+        """
+        namespace, qualname = self._in_main[name]
+        if namespace.get(qualname) is codec.cls or codec.cls in self._converted:
+            return codec
+        cls = _loaded(name)
+        if cls is None or cls is codec.cls:
+            return codec
+        if cls not in self._redefined:
+            self._redefined[cls] = _new_codec(cls, name)
+        return self._redefined[cls]
+
+    def _plain_codec_named(self, name: str) -> DataclassCodec | EnumCodec | None:
+        """Return a restricted codec for an imported class outside the trusted packages.
+
+        Returns None if the rule for plain classes does not apply to the name. Raises `UnknownTypeError` if it
+        does, and the class is not plain.
+        """
+        if self._trusted is not None or self._is_accepted(name) or _package(name) == "casty":
+            return None
+        cls = _defined(name)
+        if cls is None:
+            return None
+        codec = self._plain_codecs.get(name)
+        if codec is not None and codec.cls is cls:
+            return codec
+        code = find_custom_code(cls)
+        if code is not None:
+            raise UnknownTypeError(
+                f"type {shown(name)} is not registered on this node, and decoding it could run {code}: "
+                f"to allow that, call register_type({qualname_in(name)}) on the receiving system or client"
+            )
+        codec = _new_codec(cls, name)
+        if isinstance(codec, EnumCodec):
+            codec.restrict()
+        else:
+            fields = record_fields(cls)
+            codec.restrict(field.name for field in fields if has_custom_default(field))
+            # By omitting a field, the peer also gets an instance of its default's class, such as an enum.
+            defaults: list[object] = [field.default for field in fields if not has_custom_default(field)]
+            self._chosen_by_peers.update(map(type, defaults))
+        self._chosen_by_peers.add(cls)
+        self._plain_codecs[name] = codec
+        return codec
+
+    def declared_codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec for a wire name that a client sent (CLIENT-7).
+
+        Raises:
+            UndeclaredTypeError: The type would be accepted only from a member.
+            UnknownTypeError: The type is not accepted from anyone.
+        """
+        if name not in self._declared_names:
+            cls = self.class_named(name)
+            is_listed = self._trusted is not None  # `class_named` has found the class in `trusted_modules`
+            if not (is_listed or cls in self._own or self._declarations.includes(cls)):
+                raise UndeclaredTypeError(f"type {shown(name)} is not accepted from clients: {_CLIENT_ADVICE}")
+            self._declared_names.add(name)
+        if name in self._in_main:
+            return self._newest_definition(name, self.codec_named(name))
+        return self.codec_named(name)
+
+    def declare_named(self, name: str) -> None:
+        """Let clients send the class with this wire name, its subclasses and the classes in its annotations."""
+        self._declarations.add(self.class_named(name))
+
+    def class_named(self, name: str) -> type:
+        """Return the class with a wire name. Raise `UnknownTypeError` if it is not accepted from anyone."""
+        codec = self._codecs_by_name.get(name)
+        if codec is None and name in self._passed_on:
+            codec = self._plain_codec_named(name)
+        if codec is None:
+            return self._find(name)
+        return cast("type", codec.cls)
+
+    def names(self) -> Mapping[str, Collection[str]]:
+        """Return the wire names of all accepted classes, grouped by `__qualname__`.
+
+        A class with several wire names appears only once in each group.
+        """
+        # These collections normally only grow, so their sizes make a cheap cache key.
+        sizes = len(sys.modules), len(self._admitted), len(self._packages), len(self._sent)
+        if sizes != self._names[0]:
+            classes = self._loaded_in(tuple(sys.modules), self._packages | self._sent) | self._admitted
+            chosen: dict[tuple[type, str], str] = {}
+            for name, cls in classes.items():
+                is_sent_so = cls in self._codecs and self._codecs[cls].name == name
+                if (is_sent_so or (cls, qualname_in(name)) not in chosen) and _package(name) != "casty":
+                    chosen[cls, qualname_in(name)] = name
+            self._names = sizes, {}
+            for (_, qualname), name in chosen.items():
+                self._names[1].setdefault(qualname, set()).add(name)
+        return self._names[1]
+
+    def _loaded_in(self, modules: Iterable[str], packages: set[str]) -> dict[str, type]:
+        """Return the serializable classes defined in the trusted subset of `modules`, by wire name."""
+        found: dict[str, type] = {}
+        packages = packages - {"casty"}
+        # A program can have thousands of modules, and comparing prefixes rules out most of them cheaply.
+        prefixes = (*(self._trusted or packages), *_MAINS)
+        candidates = [name for name in modules if name.startswith(prefixes)]
+        for name in candidates:
+            if not self._is_trusted(f"{_name_to_import(name)}:", packages):
+                continue
+            module = sys.modules.get(name)
+            size = len(namespace_of(module))
+            if size:
+                found |= _types_of(module, name, size)
+        return found
+
+    def _watch_reload(self, cls: type) -> None:
+        """Make the wire name of `cls` track redefinitions of the class, as happen in a notebook."""
+        namespace = namespace_of(sys.modules.get(cls.__module__))
+        key = cls.__qualname__.partition(".")[0]
+        if _loaded(wire_name(cls)) is cls and key in namespace and cls not in self._common:
+            self._watched[wire_name(cls)] = namespace, key, namespace[key]
+            if wire_name(cls) in self._admitted:
+                self._admitted_actors.clear()  # the next spawn must pin the class again
+
+    def _reload(self, name: str) -> None:
+        del self._watched[name]
+        if self._loaded_at_setup is not None:
+            return  # a cluster member keeps the classes that it started with
+        cls = _loaded(name)
+        if cls is not None:
+            self._codecs_by_name.pop(name, None)
+            if name in self._admitted:
+                self._admitted[name] = cls
+            self._watch_reload(cls)
+
+    def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec that a receiver would use for a value that this node sends under `name`."""
+        codecs = (codec for codec in reversed(self._codecs.values()) if codec.name == name)
+        return next(codecs, None) or self.codec_named(name)
+
+    def _admit(self, cls: type, name: str) -> None:
+        if self._admitted.get(name, cls) is not cls:
+            self._admitted_actors.clear()  # an actor that expects the replaced class must admit it again
+        self._admitted[name] = cls
+        self._codecs_by_name.pop(name, None)
+        self._watched.pop(name, None)
+        if cls.__module__ == _MAIN and name == wire_name(cls):
+            self._in_main[name] = namespace_of(sys.modules.get(_MAIN)), cls.__qualname__
+        if cls not in self._converted:  # its package is often a library, whose other classes are not wanted
+            self.trust(cls)
+
+    def _admit_replies(self, cls: type) -> None:
+        """Accept the type arguments of the class's generic bases, such as `R` in `Request[R]`."""
+        for reply in all_classes_in(base_arguments(cls)):
+            self._declarations.add(reply)
+            if is_sendable_class(reply) and not is_local(reply) and wire_name(reply) not in self._admitted:
+                self._admitted[wire_name(reply)] = reply
+                self._watch_reload(reply)
+
+    def _name_to_send(self, cls: type) -> str:
+        """Return the wire name of `cls`. Raise `SerializationError` if other nodes could not resolve it."""
+        name = wire_name(cls)
+        if is_local(cls):
+            raise SerializationError(
+                f"{name} is local to a function, so no other node can find it; "
+                "define it in a module or register it by name"
+            )
+        if self._admitted.get(name) is not cls and _loaded(name) is not cls:
+            raise SerializationError(
+                f"{cls!r} cannot be looked up under the name {name}; give the class a unique name "
+                "with register_type(cls, name)"
+            )
+        return name
+
+    def _find(self, name: str) -> type:
+        cls = self._admitted.get(name)
+        if cls is None and self._is_trusted(name, self._packages | self._sent):
+            cls = _loaded(name)
+        if cls is None:
+            in_script = f"{_MAIN}:{name.partition(':')[2]}"
+            is_of_script = (_defined(in_script) is None) == (name == in_script)
+            advice = ADVICE_ON_SCRIPTS if is_of_script else _ADVICE
+            raise UnknownTypeError(
+                f"type {shown(name)} is not registered on this node: {advice}; {_RENAME_ADVICE}"
+            )
+        return cls
+
+    def _is_accepted(self, name: str) -> bool:
+        """Return whether a wire name is registered, declared or in a trusted package."""
+        return name in self._admitted or self._is_trusted(name, self._packages | self._sent)
+
+    def _is_trusted(self, name: str, packages: set[str]) -> bool:
+        if self._trusted is None:
+            return _package(name) in packages
+        module = name.partition(":")[0]
+        return any(module == trusted or module.startswith(f"{trusted}.") for trusted in self._trusted)
+
+
+class CommonTypes:
+    """A view of a `TypeRegistry` that encodes only types every member can decode, for use in the log."""
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self._types = types
+        self.codec_named = self.codec_sent_as = types.codec_named
+        """Test decoding uses the normal lookup, because a node must decode its own commands after a restart."""
+
+    def sent_as(self, cls: type) -> type | None:
+        return self._types.sent_as(cls)
+
+    def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
+        """Return the codec for `cls`. Raise `SerializationError` if other members might not accept it."""
+        if not is_local(cls) and not self._types.is_common(cls):
+            raise SerializationError(
+                f"the type {wire_name(cls)} may be unknown to other members, or to this node after "
+                "a restart: annotate the "
+                "parameter of the apply callback with it, or call system.register_type(...) on all nodes "
+                "before set_apply_callback(...) or replicate(...)"
+            )
+        return self._types.codec_for(cls)
+
+
+class MemberTypes:
+    """A view of a `TypeRegistry` that also decodes plain classes, for the messages and replies of members."""
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self.sent_as = types.sent_as
+        self.codec_for = types.codec_for
+        self.codec_named = types.member_codec_named
+        self.codec_sent_as = types.codec_sent_as
+
+
+class DeclaredTypes:
+    """A view of a `TypeRegistry` that decodes only declared types, for the values that clients send."""
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self.sent_as = types.sent_as
+        self.codec_for = types.codec_for
+        self.codec_named = types.declared_codec_named
+        self.codec_sent_as = types.codec_sent_as
+
+
+def wire_name(cls: type) -> str:
+    """Return `module:qualname`, the name that identifies a class across processes.
+
+    The main module goes by its importable name under `python -m`, and by `__main__` otherwise.
+    """
+    return f"{_name_to_import(cls.__module__)}:{cls.__qualname__}"
+
+
+def qualname_in(name: str) -> str:
+    """Return the `qualname` part of a `module:qualname` wire name, or "" if there is no colon."""
+    return name.partition(":")[2]
+
+
+def is_local(cls: type) -> bool:
+    """Return whether `cls` was defined inside a function, and so cannot be looked up by name."""
+    return "<locals>" in cls.__qualname__
+
+
+def is_loaded(name: str) -> bool:
+    """Return whether this process has imported a dataclass or enum with this wire name, trusted or not."""
+    return _defined(name) is not None
+
+
+def _is_error(cls: object) -> bool:
+    return isinstance(cls, type) and issubclass(cls, ApplicationError)
+
+
+def _new_codec(cls: type, name: str) -> DataclassCodec | EnumCodec:
+    if isinstance(cls, EnumType):
+        return EnumCodec(cls, name)
+    if is_validated(cls):
+        return PydanticCodec(cls, name)
+    if is_named_tuple(cls):
+        return NamedTupleCodec(cls, name)
+    return DataclassCodec(cls, name)
+
+
+def _package(name: str) -> str:
+    return name.partition(":")[0].partition(".")[0]
+
+
+def _name_to_import(module: str) -> str:
+    if module not in _MAINS:
+        return module
+    spec = getattr(sys.modules.get(module), "__spec__", None)
+    if spec is None:
+        return _MAIN
+    name: str = spec.name
+    return name
+
+
+def _loaded(name: str) -> type | None:
+    """Find an already imported dataclass or enum by a trusted wire name. This may call its metaclass."""
+    cls = _defined(name)
+    return cls if is_sendable_class(cls) else None
+
+
+def _defined(name: str) -> type | None:
+    """Find an already imported dataclass or enum by wire name, without running any user code."""
+    module_name, _, qualname = name.partition(":")
+    aliases = [main for main in _MAINS if _name_to_import(main) == module_name]
+    for module in map(sys.modules.get, (*aliases, module_name)):
+        found: object = module
+        for part in qualname.split("."):
+            found = namespace_of(found).get(part)
+            if found is None:
+                break
+        if not is_class(found) or not _has_marker(found):
+            continue
+        if _name_to_import(module_of(found)) == module_name and qualname_of(found) == qualname:
+            return found
+    return None
+
+
+def _has_marker(cls: type) -> bool:
+    """Return whether `cls` is a dataclass or enum, judging only by the names of its attributes."""
+    return any(not namespace_of(base).keys().isdisjoint(_MARKERS) for base in mro_of(cls))
+
+
+@functools.cache
+def _types_of(module: object, name: str, _size: int) -> dict[str, type]:
+    """Return the dataclasses and enums that a module defines, by wire name.
+
+    Results are cached because a program can have thousands of modules. `_size`, the size of the module's
+    namespace, invalidates a result computed while the module was still being imported.
+    """
+    return {wire_name(cls): cls for cls in _classes_in(module, name)}
+
+
+def _classes_in(thing: object, module: str, prefix: str = "") -> Iterator[type]:
+    """Yield the dataclasses and enums defined in a module or class, recursively, without running user code."""
+    names = tuple(namespace_of(thing).items())
+    classes = [(name, found) for name, found in names if issubclass(type(found), type)]  # fast, for big modules
+    for name, found in classes:
+        if (
+            namespace_of(found).get("__module__") == module
+            and getattr(found, "__qualname__", "") == prefix + name
+        ):
+            if is_sendable_class(found):
+                yield found
+            yield from _classes_in(found, module, f"{prefix}{name}.")

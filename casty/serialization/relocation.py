@@ -1,0 +1,124 @@
+"""Find classes that have moved to another module (VALUE-11).
+
+A name collision occurs when one application version has several classes with the same qualified name in
+different modules. Such classes are never taken for one another, even if a later version keeps only one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from typing import Any
+
+from casty.base.text import shown
+from casty.errors import DuplicateError, UnknownTypeError
+from casty.serialization.application_errors import error_classes
+from casty.serialization.dataclass_codec import listed
+from casty.serialization.packing import is_array
+from casty.serialization.registry import TypeRegistry, is_loaded, qualname_in
+
+type Groups = Iterable[Collection[str]]
+"""Groups of wire names that shared a qualified name within one application version."""
+
+
+def find_candidates(name: str, names: Iterable[str], groups: Groups) -> list[str]:
+    """Return the wire names in `names` that could be the class `name` after a move to another module.
+
+    A candidate has the same qualified name and the same name collisions as `name`. That rules out any class
+    that has coexisted with `name`, even if that class has since moved as well.
+    """
+    known = [set(group) for group in groups]
+
+    def collisions(one: str) -> set[str]:
+        return {other for group in known if one in group for other in group} - {one}
+
+    qualname = qualname_in(name)
+    if not qualname or name.startswith("casty:"):
+        return []
+    return sorted(n for n in names if qualname_in(n) == qualname and collisions(n) == collisions(name))
+
+
+def find_collisions(names: Iterable[str]) -> dict[str, list[str]]:
+    """Group wire names by qualified name, and return the groups that have more than one entry."""
+    groups: dict[str, list[str]] = {}
+    for name in sorted(set(names)):
+        groups.setdefault(qualname_in(name), []).append(name)
+    return {qualname: group for qualname, group in groups.items() if qualname and len(group) > 1}
+
+
+class Relocations:
+    """Resolves the old wire name of a class that has moved to another module.
+
+    `other_groups` returns the collisions that other application versions recorded for a wire name. It may
+    raise `UnknownTypeError`.
+    """
+
+    def __init__(self, types: TypeRegistry, other_groups: Callable[[str], Groups]) -> None:
+        self._types = types
+        self._other_groups = other_groups
+
+    def local_collisions(self) -> dict[str, list[str]]:
+        """Return the name collisions among this process's classes, by qualified name."""
+        names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
+        errors = find_collisions(self._movable_errors())
+        return find_collisions([*names, *(name for group in errors.values() for name in group)])
+
+    def _movable_errors(self) -> list[str]:
+        """Return the wire names of the error classes that could have moved.
+
+        Casty's `DuplicateError` cannot, and must not be mistaken for an application's class of that name.
+        """
+        return list(
+            dict.fromkeys(self._types.error_name(cls) for cls in error_classes() if cls is not DuplicateError)
+        )
+
+    def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
+        """Return the wire names in `names` that could refer to the class `name` after a move.
+
+        The name collisions recorded by all application versions are taken into account.
+        """
+        qualname = qualname_in(name)
+        alike = [each for each in names if qualname_in(each) == qualname]
+        if not alike:
+            return []
+        return find_candidates(name, alike, [self._types.names().get(qualname, ()), *self._other_groups(name)])
+
+    def class_for(self, name: str, error: UnknownTypeError) -> str:
+        """Return the current wire name of a moved class, whose normal lookup failed with `error`.
+
+        Raises `UnknownTypeError` unless there is exactly one candidate.
+        """
+        alike = self._types.names().get(qualname_in(name), ())
+        found = self.find_candidates(name, alike)
+        if len(found) == 1:
+            return found[0]
+        if not alike:
+            raise UnknownTypeError(
+                f"{error}; if the class was removed, restore it and keep it as long as stored values use it"
+            )
+        raise UnknownTypeError(
+            f"type {shown(name)} is not known here, and {listed(sorted(alike))} may be another class, because "
+            "some application version defines several classes with that name: keep the class, or call "
+            f"register_type(cls, {shown(name)})"
+        )
+
+    def follow_error(self, value: Any) -> None:
+        """Update the class name in an encoded application error if the class has moved (VALUE-9)."""
+        if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
+            found = self.find_candidates(value[0], self._movable_errors())
+            if len(found) == 1:
+                value[0] = found[0]
+
+
+class MessageRelocations(Relocations):
+    """Resolves moved classes in the frames that a node receives, which are neither stored nor decoded again."""
+
+    def class_for(self, name: str, error: UnknownTypeError) -> str:
+        # A class that is loaded here under its own name has not moved. It is merely not trusted.
+        if qualname_in(name) not in self._types.names() or is_loaded(name):
+            raise error
+        return super().class_for(name, error)
+
+    def follow_error(self, value: Any) -> None:
+        with suppress(UnknownTypeError):  # the error arrives as a plain `ApplicationError`
+            super().follow_error(value)

@@ -1,0 +1,156 @@
+"""Check that a client's encoded value names only permitted classes, before any is constructed (CLIENT-7).
+
+A node stores or forwards some values without decoding them, such as a job's result. Whoever decodes them later
+no longer knows where they came from, so they are checked on arrival.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.errors import SerializationError, UnknownTypeError
+from casty.serialization.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
+from casty.serialization.declarations import UndeclaredTypeError
+from casty.serialization.hash_tables import TooSlowError
+from casty.serialization.packing import broken_rule, check_value, is_array, unpack_pairs
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.relocation import Relocations
+from casty.serialization.value_codec import ValueCodec
+
+
+class TypeFilter:
+    """Rejects a client's encoded value if it names a class that clients may not send.
+
+    Clients may send only *declared* classes: those that the application registers, or uses in the types of its
+    messages, replies and jobs.
+    """
+
+    def __init__(
+        self, types: TypeRegistry, relocations: Relocations, states: ValueCodec, replies: ValueCodec
+    ) -> None:
+        self._types = types
+        self._relocations = relocations
+        self._states = states
+        self._replies = replies
+
+    def check(self, data: bytes) -> None:
+        """Raise an error unless `data` is well-formed and names only classes that clients may send.
+
+        Raises:
+            UndeclaredTypeError: This node has one of the classes, but clients may not name it.
+            UnknownTypeError: This node does not have one of the classes. Another version might.
+            SerializationError: The value is malformed, so some names may have been missed.
+        """
+        try:
+            self._scan(data, allows_unknown=False)
+        except SerializationError:
+            raise
+        except Exception as error:
+            raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+
+    def check_for_storage(self, data: bytes) -> None:
+        """Check that a client's value names only permitted classes and is cheap to decode, before storing it.
+
+        Stored values are decoded without the limits on decoding cost (CLIENT-6), so this is the last chance to
+        apply them. The cost depends on the hashes of the actual objects, so this method constructs them.
+
+        Raises:
+            TooSlowError: The value would take too long to decode.
+            SerializationError: The value is malformed, or names an undeclared or unknown class.
+        """
+        self._check_with_limits(data, self._states)
+
+    def check_context(self, data: bytes) -> None:
+        """Check that a client's encoded context variables name only permitted classes and are cheap to decode.
+
+        This raises the same errors as `check_for_storage`, but measures the cost with the decoder for replies,
+        which is the one that reads context variables.
+        """
+        self._check_with_limits(data, self._replies)
+
+    def _check_with_limits(self, data: bytes, codec: ValueCodec) -> None:
+        self.check(data)
+        try:
+            codec.decode_limited(data, is_checked=True)
+        except TooSlowError:
+            raise
+        except SerializationError:
+            pass  # the value's reader reports this, and another application version may be able to read it
+
+    def declare(self, name: str) -> None:
+        """Let clients send the class with the wire name `name`. Do nothing if this node lacks the class.
+
+        Pass only names that the application itself has stored, never one that a client supplied.
+        """
+        with suppress(UnknownTypeError):
+            self._types.declare_named(self._current_name(name))
+
+    def _scan(self, data: bytes, *, allows_unknown: bool) -> None:
+        """Raise an error if `data` is malformed or names a class that clients may not send.
+
+        With `allows_unknown`, classes that this node does not have are accepted.
+        """
+        check_value(data)
+        unpack_pairs(data, partial(self._check_extension, allows_unknown=allows_unknown))
+
+    def _check_extension(self, code: int, body: bytes, *, allows_unknown: bool) -> None:
+        if code in p.EXT_RAW or code not in p.EXT_NAMES:
+            return
+        content = unpack_pairs(body, partial(self._check_extension, allows_unknown=allows_unknown))
+        if code not in (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER):
+            return
+        if not (is_array(content) and len(content) == 2 and type(content[0]) is str):
+            raise SerializationError(
+                f"a {p.EXT_NAMES[code]} cannot be decoded: its body is not an array of a type and a value"
+            )
+        try:
+            codec = self._codec_of(content[0])
+        except UnknownTypeError as error:
+            if isinstance(error, UndeclaredTypeError) or not allows_unknown:
+                raise
+            return
+        if isinstance(codec, DataclassCodec) and type(content[1]) is tuple:
+            names = codec.names
+            if codec.stored_names.has_renames:
+                names = frozenset(map(codec.stored_names.stored, names))
+            self._check_optional_fields(names, content[1], allows_unknown=allows_unknown)
+
+    def _check_optional_fields(self, names: Collection[str], fields: Any, *, allows_unknown: bool) -> None:
+        """Check that the optional fields of an encoded dataclass name only classes that clients may send.
+
+        Such fields are encoded as nested bytes (COMMIT-8), so they need a scan of their own. `fields` holds the
+        encoded (name, value) pairs, and `names` the fields that the class has on this node.
+        """
+        for key, data in fields:
+            is_optional = type(key) is str and key.endswith(OPTIONAL) and key not in names
+            if not is_optional or type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+                continue
+            # A newer client may have added both the field and its class. The rest of such a field must still
+            # be checked, because the decoder tries to read it for `migrate` and to detect renamed fields.
+            is_new_field = key.removesuffix(OPTIONAL) not in names
+            self._scan(data, allows_unknown=allows_unknown or is_new_field)
+
+    def _codec_of(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec of the class that encoded values call `name`, even if the class has since moved.
+
+        Raise `UndeclaredTypeError` if clients may not send the class, and `UnknownTypeError` if this node lacks
+        it.
+        """
+        try:
+            return self._types.declared_codec_named(name)
+        except UndeclaredTypeError:
+            raise
+        except UnknownTypeError as error:
+            return self._types.declared_codec_named(self._relocations.class_for(name, error))
+
+    def _current_name(self, name: str) -> str:
+        """Return the wire name that a class has in this version, in which it may have moved (VALUE-11)."""
+        try:
+            self._types.codec_named(name)
+        except UnknownTypeError as error:
+            return self._relocations.class_for(name, error)
+        return name

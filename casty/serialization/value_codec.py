@@ -1,0 +1,441 @@
+"""Encode application values as msgpack, and decode them to equal values of the same type (VALUE-1).
+
+The msgpack library packs its native types itself, and calls back into this module to turn anything else into
+an extension value. Packers are not reentrant, so each level of nested extensions has its own (`_Level`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime, time
+from enum import Enum, auto
+from functools import partial
+from itertools import chain
+from types import MappingProxyType
+from typing import Any, Final, Protocol
+
+from casty.base import _protocol as p
+from casty.base.text import shown
+from casty.errors import SerializationError
+from casty.serialization.codegen import record_encoder
+from casty.serialization.copying import Copier
+from casty.serialization.dataclass_codec import DataclassCodec, EnumCodec
+from casty.serialization.decoder import ValueDecoder, checked_ref
+from casty.serialization.error_path import Parts, locate_error
+from casty.serialization.extensions import COLLECTIONS, ENCODERS
+from casty.serialization.keys import TEXTS
+from casty.serialization.packing import (
+    Extension,
+    NestingError,
+    array_of_packed,
+    broken_rule,
+    check_value,
+    extension,
+    new_packer,
+)
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.relocation import Relocations
+from casty.serialization.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
+from casty.serialization.zones import is_named_zone
+
+type Pack = Callable[[object], bytes]
+type Encode = Callable[[Any, _Level], Extension]
+"""A function that encodes one type as a msgpack extension, using the `_Level` to pack and check its body."""
+type RefParts = tuple[str, str]
+"""The wire representation of an actor ref: (node id, actor address)."""
+
+
+class Types(Protocol):
+    """Provides the codecs of dataclasses and enums. See `TypeRegistry`."""
+
+    def sent_as(self, cls: type, /) -> type | None: ...
+    def codec_for(self, cls: type, /) -> DataclassCodec | EnumCodec: ...
+    def codec_named(self, name: str, /) -> DataclassCodec | EnumCodec: ...
+    def codec_sent_as(self, name: str, /) -> DataclassCodec | EnumCodec: ...
+
+
+class CodecMode(Enum):
+    """What a `ValueCodec` is used for, which determines its encoding and how strictly it decodes."""
+
+    MESSAGE = auto()
+    """Messages and replies of ordinary and distributed actors. A bytearray or memoryview arrives as bytes."""
+
+    COMMAND = auto()
+    """Log commands, which every member must decode to the same value.
+
+    Unknown fields, defaults that vary and named time zones are errors. A field that has its default is marked
+    as optional, so that a version without the field can read the command (COMMIT-8).
+    """
+
+    STATE = auto()
+    """States and messages of replicated actors, which later versions must be able to read.
+
+    Defaults are marked as in commands, enum members are encoded by name, and bytearray and memoryview are
+    refused. Decoding never changes a value or drops an unmarked field; see `build_stored`.
+    """
+
+    REPLY = auto()
+    """Replies of replicated actors: like `MESSAGE`, but enum members are encoded by name (VALUE-10)."""
+
+
+class ValueCodec:
+    """Encodes and decodes the values of one actor system. Only one thread at a time may use it.
+
+    Args:
+        registry: Provides the codecs of dataclasses and enums.
+        mode: What the values are used for.
+        ref_parts: Returns the parts of a ref, and None for any other value.
+        make_ref: Creates a ref from its parts.
+        relocations: Finds classes that have moved to another module (VALUE-11). Messages and replies are
+            passed to `migrate` only if this is given.
+        is_limited: Apply `client_limits` in `decode`, because all values come straight from clients.
+        on_new_class: Called before the first instance of each record or enum class is encoded.
+    """
+
+    def __init__(
+        self,
+        registry: Types,
+        mode: CodecMode = CodecMode.MESSAGE,
+        *,
+        ref_parts: Callable[[object], RefParts | None] | None = None,
+        make_ref: Callable[[str, str], object] | None = None,
+        relocations: Relocations | None = None,
+        is_limited: bool = False,
+        on_new_class: Callable[[], None] | None = None,
+    ) -> None:
+        self.clone: Callable[[], ValueCodec] = partial(
+            ValueCodec,
+            registry,
+            mode,
+            ref_parts=ref_parts,
+            make_ref=make_ref,
+            relocations=relocations,
+            is_limited=is_limited,
+        )
+        """Creates an equivalent codec for use in another thread. It does not call `on_new_class`."""
+        self._on_new_class = on_new_class
+        self._registry = registry
+        self._ref_parts = ref_parts
+        self._is_command = mode is CodecMode.COMMAND
+        self._is_state = mode is CodecMode.STATE
+        self._by_name = mode in (CodecMode.STATE, CodecMode.REPLY)
+        self._marks_defaults = mode in (CodecMode.COMMAND, CodecMode.STATE)
+        self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
+        if self._is_state:
+            del self._encoders[bytearray]
+        if self._is_command:
+            self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
+        self._known = {*PLAIN, *self._encoders}
+        """Types that are native to msgpack or checked by their own encoder, so containers can skip them."""
+        self.copier = Copier(registry.codec_named, self._known)
+        """A shortcut for `decode(encode(value))`."""
+        reader = partial(
+            ValueDecoder,
+            registry.codec_named,
+            make_ref,
+            exact=self._is_command,
+            has_marks=self._marks_defaults,
+            stored=self._is_state,
+            is_lenient=mode is CodecMode.MESSAGE,
+            relocations=relocations,
+        )
+        self.decoder = reader(encode=self.encode, is_limited=is_limited)
+        """The decoder that implements `decode`."""
+        self.decode = self.decoder.decode
+        """Decodes one value from msgpack bytes."""
+        self.decode_request = reader(is_request=True).decode
+        """Decodes a client's message. It is read only once, so missing fields may have varying defaults."""
+        self.decode_limited = reader(is_request=True, is_limited=True).decode
+        """Like `decode_request`, with `client_limits`. Never use it for a value that is already stored."""
+        self._trial = ValueDecoder(
+            registry.codec_sent_as, make_ref, exact=False, has_marks=self._marks_defaults, stored=self._is_state
+        )
+        self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
+
+    def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
+        """Encode `value` as msgpack.
+
+        If `payload` is given, it must be a map that contains `value`, and the whole map is encoded.
+
+        Raises `SerializationError`, with the path to the offending part, if the value would arrive changed or
+        a receiver would reject it for any reason but an unknown type. When the types alone do not settle
+        this, the value is decoded and re-encoded as a test (VALUE-8).
+        """
+        # Packers are not reentrant. Take ours out while it is in use, so that a nested call from a property
+        # or finalizer creates its own.
+        level = self._level or _Level(self._encoders, self._known, self._add_encoder)
+        self._level = None
+        try:
+            if level.to_try:
+                level.to_try.clear()
+            data = level.pack(value if payload is None else payload)
+            kind = type(value)
+            if kind not in PLAIN and (kind in self._known or not _is_plain(value)):
+                self._check(level, value, data)
+            return data
+        except Exception as error:
+            raise SerializationError(self._explain(value, error)) from error
+        finally:
+            self._level = level
+
+    def _check(self, level: _Level, value: object, data: bytes) -> None:
+        """Raise if a receiver would fail to decode `data` or would get something other than `value`."""
+        if type(value) not in self._known:
+            level.check_values((value,))
+        if level.to_try:
+            if self._is_command:
+                reject_own_equality(level.to_try)
+            try:
+                decoded = self._trial.decode(data)
+            except SerializationError as error:
+                raise SerializationError(f"no node could decode the serialized value: {error}") from error
+            if level.pack(decoded) != data:
+                kind = type(decoded).__qualname__
+                raise SerializationError(f"the value would change in transit: decoding produces another {kind}")
+        check_value(data)
+
+    def _encode_part(self, part: object) -> None:
+        """Encode one part of a larger value in isolation, to see whether it causes an error."""
+        level = _Level(self._encoders, self._known, self._add_encoder)
+        self._check(level, part, level.pack(part))
+
+    # Each class has an encoder function, which is added when its first value is encoded.
+
+    def _add_encoder(self, value: object) -> Encode:
+        cls = type(value)
+        if self._ref_parts is not None and self._ref_parts(value) is not None:
+            encode = _ref_encoder(self._ref_parts)
+        elif (sent := self._registry.sent_as(cls)) is not None:
+            codec = self._registry.codec_for(sent)
+            if self._on_new_class is not None:
+                self._on_new_class()
+            if isinstance(codec, EnumCodec):
+                encode = _member_encoder(codec, by_name=self._by_name)
+            else:
+                encode = record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._is_state)
+                self.copier.add(cls, codec)
+        else:
+            raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
+        self._encoders[cls] = encode
+        self._known.add(cls)
+        return encode
+
+    def _explain(self, value: object, error: Exception) -> str:
+        fault = locate_error(value, self._parts_of, self._encode_part)
+        return fault or f"{_type_name(type(value))} cannot be sent: {broken_rule(error)[1]}"
+
+    def _parts_of(self, value: object) -> Parts | None:
+        """Return the children of a container, record or enum member, or None for any other value."""
+        cls = type(value)
+        if cls in (list, tuple, set, frozenset, deque):
+            items: Any = value
+            return Parts(_LEVELS.get(cls, 2), ((f"[{at}]", item) for at, item in enumerate(items)))
+        if cls in (dict, defaultdict, Counter):
+            pairs: Any = value
+            keys = ((f"[key {_shown_key(key)}]", key) for key in pairs)
+            items = ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())
+            return Parts(_LEVELS.get(cls, 2), chain(keys, items))
+        if cls in _BUILTIN_ENCODERS:
+            return None
+        sent = self._registry.sent_as(cls)
+        if sent is None:
+            return None
+        codec = self._registry.codec_for(sent)
+        if isinstance(codec, EnumCodec):
+            return Parts(2, [(".value", codec.value_of(value))])
+        return Parts(3, ((f".{name}", field) for name, field in codec.fields_of(value).items()))
+
+
+def copy_value(value: Any, *, keep: type | tuple[type, ...] = ()) -> Any:
+    """Copy a value by encoding and decoding it, as if it had been sent to another node.
+
+    Instances of `keep`, such as actor refs, are shared rather than copied. Raises `SerializationError` if the
+    value cannot be serialized.
+    """
+    kept: dict[int, object] = {}
+
+    def part_of(value: object) -> RefParts | None:
+        if not isinstance(value, keep):
+            return None
+        kept[id(value)] = value
+        return "here", str(id(value))
+
+    codec = ValueCodec(TypeRegistry(), ref_parts=part_of, make_ref=lambda node_id, at: kept[int(at)])
+    return codec.decode(codec.encode(value))
+
+
+class _Level:
+    """A msgpack packer for one nesting level. Packers are not reentrant, so each level needs its own."""
+
+    __slots__ = ("_add", "_deeper", "_depth", "_encoders", "_known", "pack", "to_try")
+
+    def __init__(
+        self,
+        encoders: dict[type, Encode],
+        known: set[type],
+        add: Callable[[object], Encode],
+        depth: int = 0,
+        to_try: set[type] | None = None,
+    ) -> None:
+        self.pack: Pack = new_packer(self._extension)
+        self.to_try: set[type] = set() if to_try is None else to_try
+        """The types that require a round-trip test. All nesting levels share this set.
+
+        It holds the types of doubtful keys, plus `object` if any other value needs the test.
+        """
+        self._encoders = encoders
+        self._known = known
+        self._add = add
+        self._depth = depth
+        self._deeper: _Level | None = None
+
+    def check_values(self, values: Collection[object]) -> None:
+        """Validate values that were just packed, and record any types that might not round-trip."""
+        self.to_try |= kinds_to_try(values, self._known)
+
+    def check_elements(self, keys: Collection[object]) -> None:
+        """Validate the elements of a set, and record any types that might not round-trip."""
+        self.to_try |= key_kinds_to_try(keys)
+
+    def require_trial(self) -> None:
+        """Flag the value being encoded as needing a round-trip test."""
+        self.to_try.add(object)
+
+    def _extension(self, value: object) -> Extension:
+        encode = self._encoders.get(type(value)) or self._add(value)
+        return encode(value, self._deeper or self._new_level())
+
+    def _new_level(self) -> _Level:
+        if self._depth > p.DEPTH_MAX // 2:  # each nested extension value needs at least two levels
+            raise NestingError
+        self._deeper = _Level(self._encoders, self._known, self._add, self._depth + 1, self.to_try)
+        return self._deeper
+
+
+def _builtin_encoder(code: int, body_of: Callable[[Any], Any]) -> Encode:
+    if code in p.EXT_RAW:
+        return lambda value, level: extension(code, body_of(value))
+    return lambda value, level: extension(code, level.pack(body_of(value)))
+
+
+def _tuple_encoder(code: int) -> Encode:
+    def encode(value: tuple[Any, ...], level: _Level) -> Extension:
+        body = level.pack(list(value))
+        if not PLAIN.issuperset(map(type, value)):
+            level.check_values(value)
+        return extension(code, body)
+
+    return encode
+
+
+def _collection_encoder(code: int, body_of: Callable[[Any], object]) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        body = body_of(value)
+        data = level.pack(body)
+        level.check_values((body,))
+        return extension(code, data)
+
+    return encode
+
+
+def _set_encoder(code: int) -> Encode:
+    """Create a set encoder that sorts the packed elements, so equal sets always produce equal bytes."""
+
+    def encode(value: set[Any] | frozenset[Any], level: _Level) -> Extension:
+        body = array_of_packed(sorted(map(level.pack, value)))
+        level.check_elements(value)
+        return extension(code, body)
+
+    return encode
+
+
+def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
+    def encode(member: object, level: _Level) -> Extension:
+        if by_name:
+            name = codec.name_of(member)
+            if name is not None:
+                return extension(p.EXT_MEMBER, level.pack([codec.name, name]))
+        value = codec.value_of(member)
+        body = level.pack([codec.name, value])
+        if not codec.round_trips(member):
+            level.check_values((value,))
+            level.require_trial()
+        return extension(p.EXT_ENUM, body)
+
+    return encode
+
+
+def _ref_encoder(ref_parts: Callable[[object], RefParts | None]) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        parts = ref_parts(value)
+        if parts is None:
+            raise SerializationError(f"cannot send {value!r}, because no other node could reach it")
+        return extension(p.EXT_REF, level.pack(list(checked_ref(*parts))))
+
+    return encode
+
+
+def _without_zone(encode: Encode) -> Encode:
+    """Wrap an encoder to reject named time zones, because nodes may have different time zone data."""
+
+    def encode_alike(value: datetime | time, level: _Level) -> Extension:
+        if is_named_zone(value.tzinfo):
+            raise SerializationError(
+                f"a command cannot contain {value} in the zone {value.tzinfo}: the time zone data of nodes may "
+                "differ; use a fixed offset, and add the zone's name as a str"
+            )
+        return encode(value, level)
+
+    return encode_alike
+
+
+_BUILTIN_ENCODERS: Final[Mapping[type, Encode]] = MappingProxyType(
+    {
+        **{kind: _builtin_encoder(code, body_of) for kind, (code, body_of) in ENCODERS.items()},
+        **{kind: _collection_encoder(code, body_of) for kind, (code, body_of) in COLLECTIONS.items()},
+        tuple: _tuple_encoder(p.EXT_TUPLE),
+        set: _set_encoder(p.EXT_SET),
+        frozenset: _set_encoder(p.EXT_FROZENSET),
+        bytearray: lambda value, level: value,  # never called: the library packs it
+    }
+)
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether `value` is a list of scalars, or a dict of scalars with str or bytes keys.
+
+    These common values always round-trip and cannot exceed the nesting limit.
+    """
+    kind: object = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if kind is dict:
+        return TEXTS.issuperset(map(type, value)) and PLAIN.issuperset(map(type, value.values()))
+    return kind is list and PLAIN.issuperset(map(type, value))
+
+
+def _shown_key(key: object) -> str:
+    if type(key) in _PACKED_AS_THEY_ARE:
+        return shown(key)
+    return type(key).__name__
+
+
+def _type_name(cls: type) -> str:
+    if cls.__module__ == "builtins":
+        return cls.__qualname__
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _advice(cls: type) -> str:
+    """Return an error message suffix that suggests an alternative to the unserializable type `cls`."""
+    for base in cls.__mro__[1:]:
+        if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
+            return f": it would arrive as a plain {base.__name__}, so send that"
+    return (
+        "; plain values, dataclasses, enums and refs can be sent, and other classes after "
+        "register_type(cls, encode=..., decode=...)"
+    )
+
+
+_LEVELS: Final[Mapping[type, int]] = MappingProxyType({list: 1, dict: 1, deque: 3, defaultdict: 3})
+"""Levels of msgpack nesting used by each collection type. Unlisted collections use two."""
+_PACKED_AS_THEY_ARE: Final = frozenset({dict, list, str, bytes, bytearray, int, float})
