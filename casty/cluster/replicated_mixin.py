@@ -18,8 +18,6 @@ from casty.base.arguments import (
 from casty.base.logs import logger_of
 from casty.cluster.arguments import checked_duration, checked_keys, checked_name
 from casty.cluster.mixins import ClusterSystem
-from casty.distributed.arguments import check_type_name, class_of, is_actor_class
-from casty.distributed.shard import HostedType
 from casty.errors import NameTakenError
 from casty.replicated.api.actor import Query, ReplicatedActor
 from casty.replicated.api.changes import Change
@@ -28,6 +26,8 @@ from casty.replicated.changes.client import read_changes
 from casty.replicated.leases.client import Lease
 from casty.replicated.store.pauses import ALL
 from casty.runtime.message_types import message_hint, message_types
+from casty.sharding.arguments import check_type_name, class_of, is_actor_class
+from casty.sharding.shard import HostedType
 
 logger = logger_of(__name__)
 

@@ -40,8 +40,8 @@ from tests.compatibility.catalog import (
 )
 from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
 from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
-from tests.distributed.inside import host_leases_of, tables_of
 from tests.replicated.inside import store_of
+from tests.sharding.inside import host_leases_of, tables_of
 
 
 def declare(release: Release, system: DistributedActorSystem, product: type[Product] = Product) -> list[str]:

@@ -13,8 +13,8 @@ import pytest
 from casty import CastyError, DistributedActorSystem
 from casty.testing import Cluster
 from casty.types import DeadLetter
-from tests.distributed.inside import shard_of, tables_of
-from tests.distributed.rooms import DURATION, Journal, Note, Room, Where, host_of, room
+from tests.sharding.inside import shard_of, tables_of
+from tests.sharding.rooms import DURATION, Journal, Note, Room, Where, host_of, room
 
 pytestmark = pytest.mark.extended
 

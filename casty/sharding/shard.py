@@ -13,11 +13,11 @@ from casty.actor import Actor, Asker, Envelope
 from casty.base.exceptions import for_user_log
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.distributed.calls import Call, instance_address
 from casty.errors import ActorNotFoundError, CastyError, NotSentError
 from casty.node.node import Node
 from casty.replicated.leases.client import Lease
 from casty.runtime.cell import FINISHING, STARTING, Cell
+from casty.sharding.calls import Call, instance_address
 
 logger = logger_of(__name__)
 

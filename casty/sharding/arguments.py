@@ -9,9 +9,9 @@ from casty.actor import Actor
 from casty.base.addresses import split_address
 from casty.base.annotations import signature_of
 from casty.base.arguments import checked_text, shown_value
-from casty.distributed.calls import ADDRESS_BYTES_MAX
 from casty.replicated.protocol.shard_table import TYPE_BYTES_MAX, is_type_name
 from casty.runtime.registry import check_name
+from casty.sharding.calls import ADDRESS_BYTES_MAX
 
 
 def is_actor_class(value: object) -> bool:

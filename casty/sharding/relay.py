@@ -16,8 +16,15 @@ from typing import Final
 from casty.actor import Envelope
 from casty.base.addresses import actor_type_of
 from casty.base.text import shown
-from casty.distributed.calls import Operation
-from casty.distributed.relay_protocol import (
+from casty.errors import CastyError, NodeUnreachableError, SerializationError, SystemStoppedError
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh
+from casty.network.observer import MeshObserver
+from casty.network.roles import RELAY
+from casty.remote.messaging import RemoteAsker
+from casty.serialization.packing import too_expensive_error
+from casty.sharding.calls import Operation
+from casty.sharding.relay_protocol import (
     NO_HOST,
     NOT_PERMITTED,
     NOT_SENT,
@@ -29,14 +36,7 @@ from casty.distributed.relay_protocol import (
     outcome_of,
     parse_request,
 )
-from casty.distributed.router import Router
-from casty.errors import CastyError, NodeUnreachableError, SerializationError, SystemStoppedError
-from casty.network.connection import Connection
-from casty.network.mesh import Mesh
-from casty.network.observer import MeshObserver
-from casty.network.roles import RELAY
-from casty.remote.messaging import RemoteAsker
-from casty.serialization.packing import too_expensive_error
+from casty.sharding.router import Router
 
 DRAIN_SECONDS: Final = 30.0
 """How long a shutdown without a deadline waits for relayed calls. No client may delay it forever."""

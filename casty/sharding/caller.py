@@ -15,9 +15,6 @@ from typing import Any, Final
 
 from casty.actor import Asker
 from casty.base.futures import fail, resolve
-from casty.distributed.call_queue import Route, ShardCallQueue
-from casty.distributed.calls import Call, Operation, message_name
-from casty.distributed.tables import TableCopy
 from casty.errors import ActorNotFoundError, AskTimeoutError, CastyError, NotSentError
 from casty.network.mesh import PING_SECONDS
 from casty.network.roles import MEMBER
@@ -27,6 +24,9 @@ from casty.remote.messaging import RemoteMessaging
 from casty.replicated.protocol.shard_table import NO_OWNER, shard_of
 from casty.runtime.local_ref import CheckedAsk, LocalAsk
 from casty.runtime.mailbox import ASKS_MAX
+from casty.sharding.call_queue import Route, ShardCallQueue
+from casty.sharding.calls import Call, Operation, message_name
+from casty.sharding.tables import TableCopy
 
 OPEN_SECONDS: Final = 5.0
 """How long the owner may take to say whether a shard is open, before it is asked again."""

@@ -13,19 +13,6 @@ from casty.base.containers import OrderedSet
 from casty.base.internal import Internal
 from casty.base.text import shown
 from casty.dead_letters import DeadLetter
-from casty.distributed.caller import Caller
-from casty.distributed.calls import (
-    ADDRESS_BYTES_MAX,
-    CLIENT_OPERATIONS,
-    Call,
-    Operation,
-    is_address,
-    parse_call,
-)
-from casty.distributed.client_calls import deliver_client_call
-from casty.distributed.host import HostStatus, ShardHost
-from casty.distributed.shard import HostedType, moved_error
-from casty.distributed.tables import TableClient, TableCopy
 from casty.errors import (
     ActorNotFoundError,
     CastyError,
@@ -44,6 +31,19 @@ from casty.replicated.client.pending_sends import SEND_SECONDS
 from casty.replicated.client.refs import ActorClient
 from casty.replicated.leases.client import LeaseClient
 from casty.runtime.mailbox import ASKS_MAX
+from casty.sharding.caller import Caller
+from casty.sharding.calls import (
+    ADDRESS_BYTES_MAX,
+    CLIENT_OPERATIONS,
+    Call,
+    Operation,
+    is_address,
+    parse_call,
+)
+from casty.sharding.client_calls import deliver_client_call
+from casty.sharding.host import HostStatus, ShardHost
+from casty.sharding.shard import HostedType, moved_error
+from casty.sharding.tables import TableClient, TableCopy
 from casty.wire.messages import Peers
 
 SENDS_MAX: Final = 10_000

@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 from casty.actor import Asker
 from casty.base.logs import logger_of
-from casty.distributed.calls import Call
-from casty.distributed.leased_shards import LeasedShards
-from casty.distributed.shard import HostedType, moved_error
-from casty.distributed.tables import TableClient, TableCopy
 from casty.errors import CastyError, LeaseLostError, StorageError, SystemStoppedError
 from casty.node.node import Node
 from casty.replicated.leases.client import LeaseClient
 from casty.replicated.leases.timing import RENEW
 from casty.replicated.protocol.shard_table import host_lease, shard_of
 from casty.runtime.registry import unhandled_error
+from casty.sharding.calls import Call
+from casty.sharding.leased_shards import LeasedShards
+from casty.sharding.shard import HostedType, moved_error
+from casty.sharding.tables import TableClient, TableCopy
 
 logger = logger_of(__name__)
 

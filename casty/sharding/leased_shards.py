@@ -14,12 +14,12 @@ from typing import Any, Final
 
 from casty.base.containers import OrderedSet
 from casty.base.logs import logger_of
-from casty.distributed.plan import newly_assigned, seconds_to_stay_open, shards_to_close
-from casty.distributed.shard import HostedType, Losses, Shard
-from casty.distributed.tables import TableClient, TableCopy
 from casty.node.node import Node
 from casty.replicated.leases.client import Lease
 from casty.replicated.protocol import shard_table
+from casty.sharding.plan import newly_assigned, seconds_to_stay_open, shards_to_close
+from casty.sharding.shard import HostedType, Losses, Shard
+from casty.sharding.tables import TableClient, TableCopy
 
 logger = logger_of(__name__)
 

@@ -14,8 +14,8 @@ from casty.cli.main import main
 from casty.replicated.protocol.shard_table import NO_OWNER, SHARDS, ShardTable, shard_of
 from casty.testing import Cluster
 from tests.cluster.harness import CLUSTER, node, until
-from tests.distributed.inside import host_leases_of, status_of, tables_of, tell_built_in
-from tests.distributed.rooms import DURATION, Journal, Where, host_of, room
+from tests.sharding.inside import host_leases_of, status_of, tables_of, tell_built_in
+from tests.sharding.rooms import DURATION, Journal, Where, host_of, room
 
 ID = bytes(16)
 

@@ -12,7 +12,7 @@ import casty
 from casty import ActorNotFoundError, ActorRef, AskTimeoutError, DistributedActorSystem, Terminated
 from casty.testing import Cluster
 from casty.types import DeadLetter
-from tests.distributed.rooms import Journal, Note, Relay, SelfRef, Stop, Where, host_of, request_id, room
+from tests.sharding.rooms import Journal, Note, Relay, SelfRef, Stop, Where, host_of, request_id, room
 
 
 @pytest.mark.usefixtures("failing_actors")

@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import SECONDS_MAX
-from casty.distributed.calls import MESSAGE_NAME_MAX, is_address, is_client_message
 from casty.errors import (
     ActorFailedError,
     ActorNotFoundError,
@@ -27,6 +26,7 @@ from casty.errors import (
     SerializationError,
     UnknownTypeError,
 )
+from casty.sharding.calls import MESSAGE_NAME_MAX, is_address, is_client_message
 
 type Outcome = list[object]
 """An array that starts with "reply", "rejected", "failed" or "error"."""

@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from casty.actor import ActorRef, Terminated
-from casty.distributed.router import Router
 from casty.errors import ActorNotFoundError, CastyError
 from casty.node.options import ANY_HOST
+from casty.sharding.router import Router
 
 
 class DistributedRef[M](ActorRef[M]):

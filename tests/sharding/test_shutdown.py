@@ -23,8 +23,8 @@ from casty import (
 from casty.cluster.shutdown import RESERVED_SECONDS
 from casty.testing import Cluster
 from casty.types import DeadLetter, Lease
-from tests.distributed.rooms import Journal, Note, Room, room
 from tests.replicated.jobs import tasks
+from tests.sharding.rooms import Journal, Note, Room, room
 
 pytestmark = pytest.mark.extended
 

@@ -9,13 +9,13 @@ import pytest
 from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
-from casty.distributed import calls
-from casty.distributed.host import HostStatus
-from casty.distributed.relay import Relay
 from casty.replicated.leases.shards import tables_in
 from casty.replicated.protocol.shard_table import ShardTable
 from casty.replicated.protocol.shard_table import shard_of as shard_of
 from casty.serialization.packing import pack
+from casty.sharding import calls
+from casty.sharding.host import HostStatus
+from casty.sharding.relay import Relay
 
 
 def tables_of(member: DistributedActorSystem) -> dict[str, ShardTable]:

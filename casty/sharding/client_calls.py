@@ -15,13 +15,13 @@ from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.internal import Internal
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.distributed.calls import Call, Operation
-from casty.distributed.relay_protocol import TEXT_MAX, outcome_of
 from casty.errors import ApplicationError, CastyError, NotSentError, ResultLostError, SerializationError
 from casty.network.admission import internal_message_error
 from casty.node.node import Node
 from casty.remote.ask_errors import add_context
 from casty.serialization.application_errors import text_only, text_only_warning
+from casty.sharding.calls import Call, Operation
+from casty.sharding.relay_protocol import TEXT_MAX, outcome_of
 
 logger = logger_of(__name__)
 

@@ -29,10 +29,10 @@ from casty.replicated.protocol.shard_table import shard_of
 from casty.testing import Cluster
 from casty.types import DeadLetter, Lease
 from tests.cluster.harness import client, node
-from tests.distributed.inside import status_of, tables_of, tell_built_in
-from tests.distributed.rooms import Journal, Note, Relay, Room, Where, host_of, room
-from tests.distributed.test_instances import Shelf, Watcher
 from tests.network.test_tls import authority
+from tests.sharding.inside import status_of, tables_of, tell_built_in
+from tests.sharding.rooms import Journal, Note, Relay, Room, Where, host_of, room
+from tests.sharding.test_instances import Shelf, Watcher
 
 ROOM = partial(Room, journal=Journal())
 
@@ -153,7 +153,7 @@ async def test_a_send_that_is_unconfirmed_at_shutdown_may_have_been_handled(clus
 
 async def test_a_sender_waits_once_too_many_sends_are_unconfirmed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a host, sends would otherwise pile up in memory. They arrive in order once there is one."""
-    monkeypatch.setattr("casty.distributed.router.SENDS_MAX", 3)
+    monkeypatch.setattr("casty.sharding.router.SENDS_MAX", 3)
     journal = Journal()
     async with node(size=1) as system:
         for number in range(3):

@@ -16,9 +16,9 @@ from casty.replicated.leases.actor import LeaseActor
 from casty.testing import Cluster
 from tests.cluster.harness import client, free_port, node
 from tests.cluster.test_restores import recover
-from tests.distributed.inside import host_leases_of, tables_of, tell_built_in
-from tests.distributed.rooms import Journal, Where, host_of, room
 from tests.replicated.inside import allow_format_5, keep_format_4
+from tests.sharding.inside import host_leases_of, tables_of, tell_built_in
+from tests.sharding.rooms import Journal, Where, host_of, room
 
 ADVICE = "is unavailable until the cluster is upgraded"
 
