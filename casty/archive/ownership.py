@@ -22,9 +22,9 @@ from casty.base import platform
 from casty.base.disk import Disk
 from casty.base.shell import shell_word
 from casty.errors import NotExecutedError, UnusableStorageError
-from casty.log.host import RaftHost
 from casty.raft.node import Raft
 from casty.raft.types import Term
+from casty.raft_host.host import RaftHost
 from casty.storage.directory import directory_id
 
 _NO_DIRECTORY: Final = "0"

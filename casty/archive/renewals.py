@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from casty.log.entries import is_batch
 from casty.raft.log import Log
 from casty.raft.types import Entry, Index
+from casty.raft_host.entries import is_batch
 from casty.replicated.protocol import lease_messages
 from casty.replicated.store.keys import actor_key
 from casty.replicated.store.state_machine import Batch

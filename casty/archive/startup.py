@@ -21,11 +21,11 @@ from casty.base.logs import logger_of
 from casty.base.shell import shell_word
 from casty.base.text import printable
 from casty.errors import UnusableStorageError
-from casty.log.host import RaftHost
 from casty.raft.events import FormationAllowed
 from casty.raft.membership import MembershipState
 from casty.raft.node import Raft
 from casty.raft.types import NodeId
+from casty.raft_host.host import RaftHost
 
 logger = logger_of(__name__)
 

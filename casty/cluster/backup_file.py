@@ -17,9 +17,9 @@ from casty.base import native
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.text import in_units
 from casty.errors import UnusableStorageError
-from casty.log.apply.snapshot_format import Extent, read_chunks, read_supported_contents
-from casty.log.entries import is_batch
 from casty.raft.types import Millis, Snapshot
+from casty.raft_host.apply.snapshot_format import Extent, read_chunks, read_supported_contents
+from casty.raft_host.entries import is_batch
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source

@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from casty.base import platform
 from casty.base.threads import run_in_thread
-from casty.log.calls.leader_route import PAUSE_SECONDS
-from casty.log.host import RaftHost
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
+from casty.raft_host.host import RaftHost
 
 PART_BYTES: Final = 1 << 20
 """Maximum size of the chunk in one response."""

@@ -6,8 +6,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from casty.log.host import RaftHost
 from casty.raft.types import Index
+from casty.raft_host.host import RaftHost
 from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.runtime.host import running_loop
 

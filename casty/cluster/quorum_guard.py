@@ -8,7 +8,7 @@ from typing import Final
 
 from casty.base.logs import logger_of
 from casty.cluster.events import Events, View
-from casty.log.host import RaftHost
+from casty.raft_host.host import RaftHost
 from casty.replicated.leases.shards import tables_in
 from casty.replicated.protocol.shard_table import ShardTable
 from casty.replicated.store.state_machine import Store

@@ -13,12 +13,12 @@ from typing import Final
 
 from casty.base.logs import logger_of
 from casty.cluster.events import Events
-from casty.log.host import RaftHost
-from casty.log.notices import LOST_MAJORITY_ADVICE
 from casty.network.roles import MEMBER
 from casty.raft.change import ABSENT_TIMEOUTS
 from casty.raft.quorum import quorum_of
 from casty.raft.types import NodeId, ServerId
+from casty.raft_host.host import RaftHost
+from casty.raft_host.notices import LOST_MAJORITY_ADVICE
 
 logger = logger_of(__name__)
 

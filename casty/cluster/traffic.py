@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from casty.base.histogram import Histogram
 from casty.base.text import truncate_utf8
-from casty.log.host import RaftHost
+from casty.raft_host.host import RaftHost
 from casty.runtime.registry import Registry
 
 CLASSES_MAX: Final = 100
@@ -19,7 +19,7 @@ LABEL_MAX: Final = 120
 CLASS_FIELDS: Final = ("actors", "queued", "messages", "failures", "application_errors", "restarts", "seconds")
 """The statistics of an actor class. The first two are gauges, and the others are cumulative."""
 
-_OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
+_OWN_PACKAGES: Final = ("casty.cluster.", "casty.raft_host.", "casty.remote.", "casty.replicated.")
 
 
 def class_label(kind: type) -> str:

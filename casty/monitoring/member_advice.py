@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from casty.base.text import in_units, printable
-from casty.log.notices import LOST_MAJORITY_ADVICE
 from casty.monitoring.alerts import Alert, Severity, command_line
 from casty.monitoring.formatting import sentence
 from casty.monitoring.report import GONE, RESTORED_INDEX_MIN, Report, State
 from casty.node.status import CheckSection, MemorySection
+from casty.raft_host.notices import LOST_MAJORITY_ADVICE
 from casty.replicated.upgrades.scan import describe_unreadable
 
 _SYMPTOMS: Final = {State.FULL: (State.UNSAVED, State.BEHIND)}

@@ -11,12 +11,12 @@ from typing import Any, cast
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
-from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.hosts import host_ids
 from casty.monitoring.report import Report
 from casty.network.roles import MEMBER
 from casty.node.status import NodeStatus
 from casty.raft.types import NodeId
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
 from casty.remote.watches import ACTOR as ACTORS_ACTOR
 
 CATCH_UP_SECONDS = 1.0

@@ -1,4 +1,4 @@
-"""Events that the core reports for logging. `casty.log.notices` turns them into text."""
+"""Events that the core reports for logging. `casty.raft_host.notices` turns them into text."""
 
 from __future__ import annotations
 

@@ -17,10 +17,10 @@ from weakref import WeakKeyDictionary
 from casty.base.addresses import is_reserved
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
-from casty.log.apply.backlog import Item
-from casty.log.entries import is_batch
 from casty.raft.events import Committed
 from casty.raft.types import EntryKind
+from casty.raft_host.apply.backlog import Item
+from casty.raft_host.entries import is_batch
 from casty.replicated.client import session
 from casty.replicated.execution.executor import Result
 from casty.replicated.protocol.requests import OK, SESSION_BYTES, OutcomeCallback, Response

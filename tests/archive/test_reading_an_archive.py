@@ -25,9 +25,9 @@ from casty.archive.bucket import Folder
 from casty.archive.coverage import Target
 from casty.cli.main import main
 from casty.cluster import backup_file
-from casty.log.apply.skips import name_of
-from casty.log.entries import MARK
 from casty.raft.types import Index
+from casty.raft_host.apply.skips import name_of
+from casty.raft_host.entries import MARK
 from casty.replicated.store import sorted_file
 from casty.replicated.store.state_machine import Store, Writes
 from casty.serialization.packing import pack, pack_values

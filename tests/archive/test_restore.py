@@ -21,9 +21,6 @@ from casty.base.disk import Disk
 from casty.cli.main import main
 from casty.cluster import backup_file
 from casty.errors import UnusableStorageError
-from casty.log.apply.skips import name_of
-from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
-from casty.log.entries import MARK, is_batch, value_of
 from casty.raft.types import (
     ClusterId,
     Configuration,
@@ -37,6 +34,9 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
+from casty.raft_host.apply.skips import name_of
+from casty.raft_host.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.raft_host.entries import MARK, is_batch, value_of
 from casty.replicated.store.pauses import ALL, pause_key
 from casty.replicated.store.state_machine import Batch, Store, Writes, revisions
 from casty.storage.files import FileStorage

@@ -13,16 +13,16 @@ from pathlib import Path
 import pytest
 
 from casty.cli.main import main
-from casty.log.apply.snapshot_format import SnapshotData
-from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
+from casty.raft_host.apply.snapshot_format import SnapshotData
+from casty.raft_host.disk.restore import begin_new_cluster
 from casty.replicated.store.state_machine import Batch, Store, Writes
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
 from tests.cli.commands import NOT_FOUND
 from tests.cluster.harness import BOUND, append, node
-from tests.log.harness import Lines, Members, Notes
+from tests.raft_host.harness import Lines, Members, Notes
 from tests.support.snapshots import with_data
 
 OLD = (ServerId(NodeId("n1"), StoreId(bytes(16))), ServerId(NodeId("n2"), StoreId(bytes(16))))

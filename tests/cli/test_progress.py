@@ -14,15 +14,15 @@ from casty.cli.admin import backup, progress
 from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members
 from casty.cli.arguments import parse
-from casty.log.apply.snapshot_format import SnapshotData
-from casty.log.disk.snapshot_files import SnapshotFiles, SnapshotLoader
 from casty.raft.events import LoadChunk
 from casty.raft.types import Index
+from casty.raft_host.apply.snapshot_format import SnapshotData
+from casty.raft_host.disk.snapshot_files import SnapshotFiles, SnapshotLoader
 from casty.replicated.execution import actor_stats
 from casty.replicated.scheduling.scheduler import Scheduler
 from casty.testing import Cluster
 from tests.cluster.harness import set_core_options
-from tests.log.harness import Members, Notes
+from tests.raft_host.harness import Members, Notes
 
 pytestmark = pytest.mark.parametrize("stalls", [False, True], ids=["slow", "stalled"])
 

@@ -13,8 +13,8 @@ import pytest
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.cluster.backups import APPLY_SECONDS, KEEP_SECONDS, PART_BYTES
-from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_with_retry
+from casty.raft_host.disk.snapshot_files import SnapshotFiles
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
 from casty.storage.record_codec import FORMAT
@@ -22,9 +22,9 @@ from casty.testing import Cluster
 from casty.types import LogPosition
 from casty.wire import store_formats
 from tests.cluster.inside import node_parts
-from tests.log.appliers import states_in
-from tests.log.harness import Members, Notes, Values, commit
-from tests.log.inside import raft_host_of
+from tests.raft_host.appliers import states_in
+from tests.raft_host.harness import Members, Notes, Values, commit
+from tests.raft_host.inside import raft_host_of
 
 NEW = {"op": "snapshot", "file_format": FORMAT, "backup": None, "offset": 0}
 

@@ -18,8 +18,8 @@ from casty.errors import ActorFailedError, ApplicationError, CommitUncertainErro
 from casty.raft.types import Index
 from casty.serialization.relocation import Relocations
 from tests.cluster.harness import cluster, leader_of, until
-from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import node_of
+from tests.raft_host.inside import core_of, raft_host_of
 from tests.support.peers import Peer, peer_of
 
 

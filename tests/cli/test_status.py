@@ -16,7 +16,7 @@ from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.virtual_time import ADDRESS
 from casty.types import LogPosition
-from tests.log.harness import Members, Notes, Values, commit
+from tests.raft_host.harness import Members, Notes, Values, commit
 from tests.replicated.inside import host_of
 
 pytestmark = pytest.mark.extended

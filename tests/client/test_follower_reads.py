@@ -15,8 +15,8 @@ from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedCon
 from casty.replicated.server.reads import Reads
 from casty.testing import Cluster
 from tests.client.actors import Add, Counter, Get, setup
-from tests.log.inside import stall_entries
 from tests.network.inside import mesh_of
+from tests.raft_host.inside import stall_entries
 from tests.replicated.inside import calls_of, cut, engine_of, followers, now
 
 pytestmark = pytest.mark.extended

@@ -26,7 +26,7 @@ from casty import (
     testing,
 )
 from casty.testing import Cluster
-from tests.log.harness import Lines, Notes, with_notes
+from tests.raft_host.harness import Lines, Notes, with_notes
 from tests.support import seeds
 
 

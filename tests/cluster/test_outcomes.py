@@ -23,8 +23,8 @@ from casty import (
 )
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, node, pair, until, within
-from tests.log.inside import raft_host_of
 from tests.network.inside import node_of
+from tests.raft_host.inside import raft_host_of
 
 type Call = Callable[[DistributedActorSystem], Awaitable[Any]]
 

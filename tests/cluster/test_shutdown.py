@@ -20,10 +20,10 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.log.disk.writer import open_storage
-from casty.log.host import RaftHost
 from casty.network import connection as connection_module
 from casty.raft.types import NodeId
+from casty.raft_host.disk.writer import open_storage
+from casty.raft_host.host import RaftHost
 from casty.storage.files import FileStorage
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within

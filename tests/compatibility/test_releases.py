@@ -20,8 +20,8 @@ from casty.cli.admin.backup import log_of_restore
 from casty.cli.main import main
 from casty.cluster.backup_file import open_backup
 from casty.cluster.system import parts_of
-from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId
+from casty.raft_host.disk.restore import begin_new_cluster
 from casty.replicated.indexes.status import describe_indexes
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import casty
-from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.raft.types import HardState, Term, Write
+from casty.raft_host.apply.snapshot_format import read_chunks, read_contents
 from casty.replicated.store.keys import CHANGES, TOMBSTONES
 from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots

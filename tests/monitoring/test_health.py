@@ -11,10 +11,10 @@ from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster
 from casty.types import LogPosition, NodeHealth
-from tests.log.harness import Values, commit
-from tests.log.inside import raft_host_of
 from tests.monitoring.test_metrics import scrape
 from tests.network.inside import node_of
+from tests.raft_host.harness import Values, commit
+from tests.raft_host.inside import raft_host_of
 
 
 class Slow(Values):

@@ -18,9 +18,9 @@ from casty.monitoring.redaction import redact_status
 from casty.monitoring.report import HIDDEN
 from casty.node.address import Address
 from tests.cluster.harness import BOUND, node, until
-from tests.log.inside import raft_host_of
 from tests.monitoring.test_http import Stuck, get, request
 from tests.network.inside import node_of
+from tests.raft_host.inside import raft_host_of
 from tests.replicated.inside import engine_of
 from tests.support.browser import page_at
 

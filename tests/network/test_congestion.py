@@ -13,8 +13,8 @@ from casty.network import send_queue
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
-from tests.log.inside import raft_host_of
 from tests.network.inside import mesh_of, node_of, routes_of
+from tests.raft_host.inside import raft_host_of
 from tests.remote.inside import messaging_of
 from tests.support.peers import Listener, congested, dialling, peer_of
 from tests.support.steady_loop import block

@@ -17,8 +17,8 @@ from casty.base import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Point
 from tests.cluster.harness import cluster, within
-from tests.log.inside import core_of
 from tests.network.inside import node_of
+from tests.raft_host.inside import core_of
 from tests.support.peers import Peer, frame, peer_of
 
 

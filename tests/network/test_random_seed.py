@@ -14,8 +14,8 @@ from casty.cli.node import run as launch
 from casty.network import address_book as book
 from casty.node.options import random_from
 from tests.cluster.harness import Recorder, node, until
-from tests.log.inside import core_of
 from tests.network.inside import address_book_of, node_of
+from tests.raft_host.inside import core_of
 from tests.support.peers import Listener
 
 

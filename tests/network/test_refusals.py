@@ -12,8 +12,8 @@ from casty.base import _protocol as p
 from casty.network.handshake import TEXT_MAX, Refusals
 from casty.node.address import Address
 from tests.cluster.harness import BOUND, client, node, until, within
-from tests.log.inside import raft_host_of
 from tests.network.inside import mesh_of
+from tests.raft_host.inside import raft_host_of
 from tests.support.peers import Listener, Peer
 
 A = Address("a", 1)

@@ -125,7 +125,9 @@ def _is_pure(module: str) -> bool:
 def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
     """The simulator can replay a cluster from one seed only if these modules are deterministic."""
     modules = list(filter(_is_pure, MODULES))
-    assert {"casty.raft.node", "casty.log.entries", "casty.replicated.store.state_machine"} <= set(modules)
+    assert {"casty.raft.node", "casty.raft_host.entries", "casty.replicated.store.state_machine"} <= set(
+        modules
+    )
     for name in modules:
         for found in _imports(name):
             root = found.of.split(".")[0]

@@ -14,7 +14,6 @@ import logging
 from collections.abc import Iterable
 from random import Random
 
-from casty.log.notices import log_line
 from casty.raft.events import (
     ChangeRequested,
     ChunkLoaded,
@@ -46,6 +45,7 @@ from casty.raft.node import Raft
 from casty.raft.notices import Notice
 from casty.raft.options import Options
 from casty.raft.types import Configuration, Index, Millis, Recovered, ServerId, Snapshot, Write, base_after
+from casty.raft_host.notices import log_line
 from tests.raft.shorthand import CLUSTER, N1
 from tests.support.snapshots import DATA, with_data
 

@@ -13,11 +13,11 @@ HERE = Path(__file__).parent
 SPEC = HERE.parents[1] / "spec"
 
 OUTSIDE_THE_CORE = {
-    "COMMIT-5": "the state machine's: tests/log/apply/test_skips.py",
+    "COMMIT-5": "the state machine's: tests/raft_host/apply/test_skips.py",
     "COMMIT-6": "what is in commands: tests/serialization/test_readable.py",
-    "COMMIT-8": "what is in commands: tests/log/members/test_upgrades.py",
+    "COMMIT-8": "what is in commands: tests/raft_host/members/test_upgrades.py",
     "COMMIT-10": "the order of requests on a connection: the trace invariant W10, as in the case C-02",
-    "COMMIT-9": "the shell's state machines: tests/log/members/test_health.py",
+    "COMMIT-9": "the shell's state machines: tests/raft_host/members/test_health.py",
     "ELECT-4": "the shell's clock: tests/cluster",
     "FORM-14": "the store's ids: tests/storage/test_stores.py",
     "MEMBERS-16": "the shell's shutdown: tests/cluster/test_rolling_restart.py",

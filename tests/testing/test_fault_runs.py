@@ -24,8 +24,8 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
 )
-from casty.log.proposals import Proposals
 from casty.raft.types import Index
+from casty.raft_host.proposals import Proposals
 from casty.replicated.client.session import Call
 from casty.replicated.leader.sessions import Session, Sessions
 from casty.replicated.protocol.requests import NIL, OK, OutcomeCallback, Response

@@ -37,10 +37,10 @@ from bench.systems import CASTY, variables_of
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, connect, embedded
 from casty.cli.console import program
 from casty.cluster.system import parts_of
-from casty.log.apply.snapshot_format import read_contents
-from casty.log.disk.restore import begin_new_cluster
-from casty.log.entries import MARK
 from casty.raft.types import NodeId, Snapshot
+from casty.raft_host.apply.snapshot_format import read_contents
+from casty.raft_host.disk.restore import begin_new_cluster
+from casty.raft_host.entries import MARK
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.keys import ROWS, actor_key
 from casty.replicated.store.memory import changes_limit

@@ -15,9 +15,9 @@ from casty.cli.admin.status import fetch_cluster_report, fetch_report, format_re
 from casty.cli.output import say
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError, CommitUncertainError
-from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Listed, Report
 from casty.raft.quorum import majority
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
 
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:

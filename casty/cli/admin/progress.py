@@ -26,8 +26,8 @@ from casty.cli.terminal import open_console
 from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, NotExecutedError
-from casty.log.calls.log_service import checked
 from casty.node.status import NodeStatus
+from casty.raft_host.calls.log_service import checked
 from casty.replicated.protocol.requests import ACTOR
 
 REDRAW_SECONDS = 0.2

@@ -26,10 +26,10 @@ from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
-from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.diagnosis import several_clusters
 from casty.monitoring.report import Report
 from casty.node.status import NodeStatus
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
 
 FIND_ATTEMPTS = 5
 """Maximum number of one-second attempts to reach a node. The command gives up early if all seeds refuse."""

@@ -27,8 +27,8 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.log.apply.callbacks import LogPosition
 from casty.raft.types import Index, ServerId, Term
+from casty.raft_host.apply.callbacks import LogPosition
 from casty.remote.service import Service
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext
 

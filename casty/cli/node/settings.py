@@ -27,8 +27,6 @@ from casty.base.platform import absolute
 from casty.cli.node import application, unknown_settings
 from casty.cli.node.event_loop import checked_choice
 from casty.cli.output import warn
-from casty.log.apply.skips import checked_name
-from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
 from casty.network.tls import TLS, Certificates
 from casty.network.x509 import Caller
@@ -45,6 +43,8 @@ from casty.node.options import (
     is_loopback,
     listen_address,
 )
+from casty.raft_host.apply.skips import checked_name
+from casty.raft_host.apply.snapshotter import SNAPSHOT_ENTRIES
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 LOG_FORMATS: Final = ("text", "json")

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, CastyError, UnknownTypeError
-from casty.log.calls.leader_route import LeaderRoute
-from casty.log.calls.log_service import checked
+from casty.raft_host.calls.leader_route import LeaderRoute
+from casty.raft_host.calls.log_service import checked
 from casty.replicated.protocol.requests import ACTOR
 from casty.serialization.relocation import Groups
 

@@ -8,9 +8,9 @@ from functools import partial
 from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.errors import CommitUncertainError, NotExecutedError
-from casty.log.calls.leader_route import LeaderRoute
 from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
+from casty.raft_host.calls.leader_route import LeaderRoute
 from casty.replicated.client.transport import OutgoingRequest, RequestSender
 from casty.replicated.protocol.requests import QUERY, OutcomeCallback, Response
 from casty.replicated.protocol.shedding import query_budget_millis

@@ -40,10 +40,10 @@ from casty.errors import (
     OverloadedError,
     SerializationError,
 )
-from casty.log.calls.leader_route import PAUSE_SECONDS
-from casty.log.calls.log_service import UnsupportedError
 from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
+from casty.raft_host.calls.log_service import UnsupportedError
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.requests import (

@@ -9,9 +9,9 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from casty.errors import CommitUncertainError, NotExecutedError
-from casty.log.entries import check_size
 from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
+from casty.raft_host.entries import check_size
 from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,

@@ -13,9 +13,9 @@ from casty.base.exceptions import safe_exception, text_of
 from casty.base.internal import Internal
 from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
-from casty.log.entries import COMMAND_OVERHEAD, check_size
-from casty.log.members.poison_messages import PoisonDetector
 from casty.node.node import Node
+from casty.raft_host.entries import COMMAND_OVERHEAD, check_size
+from casty.raft_host.members.poison_messages import PoisonDetector
 from casty.replicated.api.actor import is_query
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.actor_registry import ActorRegistry

@@ -8,8 +8,8 @@ from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
-from casty.log.members.poison_messages import CRASH_SECONDS, PoisonDetector, id_of
 from casty.node.node import Node
+from casty.raft_host.members.poison_messages import CRASH_SECONDS, PoisonDetector, id_of
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.time_limit import TimeLimit

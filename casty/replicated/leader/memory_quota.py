@@ -14,13 +14,13 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import in_units
 from casty.errors import StoreFullError
-from casty.log.host import RaftHost
 from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
 from casty.node.endpoint import TICK_SECONDS
 from casty.node.node import Node
 from casty.node.status import MemorySection
 from casty.raft.types import ServerId
+from casty.raft_host.host import RaftHost
 from casty.replicated.store.memory import StoreMemory
 from casty.replicated.store.state_machine import Store
 from casty.wire.messages import Peers

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from casty.base.sorted_map import OrderedMap
-from casty.log.members.schemas import MemberSchemas
 from casty.node.node import Node
+from casty.raft_host.members.schemas import MemberSchemas
 from casty.remote.name_collisions import NO_REPORT, CollisionGossip
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from casty.base.sorted_map import end_of
-from casty.log.members.poison_messages import PoisonDetector
 from casty.node.node import Node
+from casty.raft_host.members.poison_messages import PoisonDetector
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.admission import priority_of

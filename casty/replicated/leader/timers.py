@@ -14,9 +14,9 @@ from typing import Final
 
 from casty.base.sorted_map import end_of
 from casty.base.timer import Timer
-from casty.log.members.poison_messages import PoisonDetector
 from casty.node.node import Node
 from casty.raft.types import Millis
+from casty.raft_host.members.poison_messages import PoisonDetector
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.admission import Priority

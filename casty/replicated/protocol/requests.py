@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
-from casty.log.calls.log_service import ERRORS, code_of
 from casty.network.scopes import Scope
+from casty.raft_host.calls.log_service import ERRORS, code_of
 from casty.serialization.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
 
 ACTOR: Final = "$replicas"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from casty.log.calls.leader_route import LeaderRoute
-from casty.log.calls.log_service import UnsupportedError
-from casty.log.host import RaftHost
 from casty.node.endpoint import Endpoint
+from casty.raft_host.calls.leader_route import LeaderRoute
+from casty.raft_host.calls.log_service import UnsupportedError
+from casty.raft_host.host import RaftHost
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import InFlightRequests, OutgoingRequest, RequestSender
 from casty.replicated.protocol.requests import READS, OutcomeCallback, RequestFrame

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError, SerializationError
-from casty.log.host import RaftHost
 from casty.network.roles import MEMBER
 from casty.raft.types import NodeId
+from casty.raft_host.host import RaftHost
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.client.transport import OutgoingRequest, RequestSender
 from casty.replicated.execution.executor import Executor, Result

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from casty.errors import CastyError
-from casty.log.calls.read_barriers import ReadBarriers
-from casty.log.host import RaftHost
+from casty.raft_host.calls.read_barriers import ReadBarriers
+from casty.raft_host.host import RaftHost
 
 STALL_SECONDS: Final = 1.0
 """A follower that needs longer than this to pass a read barrier withdraws its offer until it passes one."""

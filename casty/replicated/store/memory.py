@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from casty.base.sorted_map import OrderedMap
-from casty.log.host import RaftHost
 from casty.node.status import MemoryUsage
+from casty.raft_host.host import RaftHost
 from casty.replicated.store.state_machine import Store
 
 WARNING_SHARE: Final = 0.8

@@ -23,10 +23,10 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.threads import run_in_thread
 from casty.errors import StorageError
-from casty.log.apply.snapshot_format import Extent, read_contents, read_supported_contents
-from casty.log.host import RaftHost
 from casty.node.node import Node
 from casty.raft.types import Snapshot
+from casty.raft_host.apply.snapshot_format import Extent, read_contents, read_supported_contents
+from casty.raft_host.host import RaftHost
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.memory import changes_limit
 from casty.replicated.store.paged_map import PagedMap, blocks_of

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 
 from casty.base.read_timer import read_timer
 from casty.base.sorted_map import Part
-from casty.log.apply.snapshot_format import CHUNK_BYTES, Read
+from casty.raft_host.apply.snapshot_format import CHUNK_BYTES, Read
 from casty.replicated.store.block_cache import BlockCache
 from casty.replicated.store.blocks import Block, BlockIndex, checksum_of
 

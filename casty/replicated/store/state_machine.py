@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
-from casty.log.entries import MARK, unpack_batch
 from casty.raft.types import Index, Millis
+from casty.raft_host.entries import MARK, unpack_batch
 from casty.serialization.packing import PairSplitter, has_form, pack, pack_values
 from casty.wire import store_formats
 

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from itertools import batched
 from typing import Any, Final, NamedTuple
 
-from casty.log.calls.log_service import checked
-from casty.log.host import RaftHost
-from casty.log.members.health import Condition
 from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.raft.quorum import quorum_of
 from casty.raft.types import Index, NodeId, ServerId
+from casty.raft_host.calls.log_service import checked
+from casty.raft_host.host import RaftHost
+from casty.raft_host.members.health import Condition
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.protocol.requests import ACTOR
 from casty.wire.messages import Peers

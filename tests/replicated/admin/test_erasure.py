@@ -28,7 +28,7 @@ from casty.cluster.backups import KEEP_SECONDS
 from casty.replicated.protocol.requests import OK, OUTDATED
 from casty.storage.record_codec import FORMAT
 from casty.testing import Cluster
-from tests.log.inside import raft_host_of
+from tests.raft_host.inside import raft_host_of
 from tests.replicated.inside import RawClient, followers, host_of, until
 
 pytestmark = pytest.mark.extended

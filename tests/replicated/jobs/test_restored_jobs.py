@@ -14,8 +14,8 @@ from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, Replicat
 from casty.base import platform
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.admin.status import fetch_report, format_report
-from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId, Snapshot
+from casty.raft_host.disk.restore import begin_new_cluster
 from casty.storage.files import FileStorage
 
 DATA = Path("/data")

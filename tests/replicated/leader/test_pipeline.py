@@ -13,7 +13,7 @@ from casty import (
     NotExecutedError,
     ReplicatedActor,
 )
-from casty.log.proposals import Proposals
+from casty.raft_host.proposals import Proposals
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leader import pipeline as leader_module
 from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT

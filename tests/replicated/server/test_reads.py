@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
-from casty.log.calls.read_barriers import ReadBarriers
+from casty.raft_host.calls.read_barriers import ReadBarriers
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of
 

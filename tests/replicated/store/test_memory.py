@@ -11,19 +11,19 @@ import pytest
 from casty import DistributedActorSystem, StoreFullError
 from casty.base import platform
 from casty.base.sorted_map import KEY_BYTES
-from casty.log.apply import applier
-from casty.log.apply.snapshot_format import SnapshotData
-from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.diagnosis import conclusions
 from casty.monitoring.report import State
 from casty.monitoring.survey import survey
 from casty.raft.types import Index
+from casty.raft_host.apply import applier
+from casty.raft_host.apply.snapshot_format import SnapshotData
+from casty.raft_host.disk.snapshot_files import SnapshotFiles
 from casty.replicated.leader.write_pacer import WritePacer
 from casty.replicated.store import pager
 from casty.replicated.store.state_machine import FlushProgress
 from casty.testing import Cluster
 from tests.cluster.inside import node_parts
-from tests.log.appliers import batch, bench
+from tests.raft_host.appliers import batch, bench
 from tests.replicated.inside import store_of
 from tests.replicated.scripts import STOP, Scripted, do, setup
 

@@ -11,8 +11,8 @@ from casty.monitoring.browse import StoreBrowser
 from casty.replicated.store.keys import ACTORS, CHANGES
 from casty.testing import Cluster
 from tests.cli.test_actors import casty
-from tests.log.inside import raft_host_of
-from tests.log.members.test_disk_quota import leave_free
+from tests.raft_host.inside import raft_host_of
+from tests.raft_host.members.test_disk_quota import leave_free
 from tests.replicated.admin.test_erasure import SECRET, casty_erase, holders, setup
 from tests.replicated.inside import engine_of, store_of
 from tests.replicated.upgrades.test_compatibility_check import Cart, Deploy, Extended

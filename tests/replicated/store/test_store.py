@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from casty.base import sorted_map
-from casty.log import entries
-from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
+from casty.raft_host import entries
+from casty.raft_host.entries import MARK
 from casty.replicated.store import state_checker
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Batch, Store, Writes, revisions

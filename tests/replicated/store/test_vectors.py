@@ -23,9 +23,9 @@ from casty import (
 )
 from casty.cli.node.kv import KeyValue, checked
 from casty.errors import ProtocolError, SerializationError
-from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
-from casty.log.entries import is_batch, value_of
 from casty.raft.types import Entry, EntryKind, Index, Millis, Term
+from casty.raft_host.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.raft_host.entries import is_batch, value_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.protocol.requests import RequestFrame, decode_answers
 from casty.replicated.store import ids as store_ids

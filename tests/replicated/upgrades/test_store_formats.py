@@ -16,8 +16,6 @@ from casty.base import platform
 from casty.cli.admin.run import COMMANDS
 from casty.cli.arguments import parse
 from casty.cli.main import main
-from casty.log.apply.skips import Skips, name_of
-from casty.log.apply.snapshot_format import SnapshotData
 from casty.raft.types import (
     ClusterId,
     Configuration,
@@ -31,6 +29,8 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
+from casty.raft_host.apply.skips import Skips, name_of
+from casty.raft_host.apply.snapshot_format import SnapshotData
 from casty.replicated.store.state_machine import Batch, Store, Writes
 from casty.serialization.packing import pack
 from casty.storage import snapshots

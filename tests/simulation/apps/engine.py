@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from casty import CastyError, CommitUncertainError, OverloadedError
 from casty.cluster.parts import Parts
-from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
+from casty.raft_host.proposals import Done as Applied
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT, PipelineObserver

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from casty.base.containers import OrderedSet
 from casty.base.pending_requests import PendingRequests
 from casty.cli.admin.status import fetch_report
-from casty.log.members.disk_quota import SLOW_TICKS
+from casty.raft_host.members.disk_quota import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
 from tests.client.inside import client_parts
@@ -102,7 +102,9 @@ class LogChecker(TraceHandler):
 
 def _is_about_peers(record: logging.LogRecord) -> bool:
     """Return whether a log record concerns other nodes, rather than local storage or the lack of TLS."""
-    is_cluster_logger = record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
+    is_cluster_logger = record.name.startswith(
+        ("casty.network", "casty.remote", "casty.raft_host", "casty.cluster")
+    )
     return is_cluster_logger and "without TLS" not in record.getMessage()
 
 

@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from casty.log.apply.snapshot_format import read_chunks, read_contents
-from casty.log.entries import is_batch, value_of
 from casty.raft.types import Entry, EntryKind, Index
+from casty.raft_host.apply.snapshot_format import read_chunks, read_contents
+from casty.raft_host.entries import is_batch, value_of
 from casty.replicated.store.pauses import batch_of_restore
 from casty.replicated.store.state_machine import Batch, Store
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from casty import CastyError, Client, DiskFullError, connect
-from casty.log.members.disk_quota import SNAPSHOT_SECONDS
+from casty.raft_host.members.disk_quota import SNAPSHOT_SECONDS
 from casty.testing.recorder import wrap
 from casty.testing.sim.files import CAPACITY
 from casty.testing.sim.process import Host, Process

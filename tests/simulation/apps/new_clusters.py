@@ -11,10 +11,10 @@ from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_re
 from casty.cli.admin.repairs import ask
 from casty.cli.admin.status import fetch_cluster_report
 from casty.cluster.admin import ACTOR
-from casty.log.apply.snapshot_format import read_chunks, read_contents
-from casty.log.disk.restore import begin_new_cluster
-from casty.log.entries import is_batch
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
+from casty.raft_host.apply.snapshot_format import read_chunks, read_contents
+from casty.raft_host.disk.restore import begin_new_cluster
+from casty.raft_host.entries import is_batch
 from casty.replicated.store.state_machine import Batch, Store
 from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from casty.log.members.stale_data import StaleDataDetector
 from casty.raft.events import (
     ChunkLoaded,
     Committed,
@@ -50,6 +49,7 @@ from casty.raft.types import (
     Snapshot,
     Write,
 )
+from casty.raft_host.members.stale_data import StaleDataDetector
 from tests.simulation.core.cluster_model import ClusterModel
 from tests.simulation.core.fast_random import FastRandom
 from tests.simulation.core.log_hash_chain import LogHashChain

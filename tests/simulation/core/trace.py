@@ -5,7 +5,6 @@ from __future__ import annotations
 from logging import getLevelName
 from typing import TYPE_CHECKING
 
-from casty.log.notices import log_line
 from casty.raft.events import Committed, Ready, Restored, Stored
 from casty.raft.messages import (
     AppendEntriesRequest,
@@ -21,6 +20,7 @@ from casty.raft.messages import (
     VoteResponse,
 )
 from casty.raft.types import ServerId, Write
+from casty.raft_host.notices import log_line
 from tests.simulation.core.schedule import Schedule
 
 if TYPE_CHECKING:
