@@ -27,7 +27,7 @@ This is what happens during `await account.ask(Deposit(50))`:
    changed yet, so a failure needs no rollback.
 6. `leader.pipeline` checks the writes against the memory and disk quotas, and adds them to the pending state,
    where the next transaction sees them. The writes of one time slice become one log entry, called a batch.
-7. `casty.raft_host` replicates the batch. Once it is committed, every member applies it to `store.state_machine`,
+7. `casty.raft_host` replicates the batch. After the commit, every member applies it to `store.state_machine`,
    without running any user code.
 8. The pipeline releases the reply, and `protocol.replies` turns it into a return value or an exception.
 
