@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict
 
-from casty.node.status import JobStatistics, NodeStatus, OutboxSection
+from casty.node.status import CommonJobStatistics, JobStatistics, NodeStatus, OutboxSection
 
 
 class Summary(TypedDict):
@@ -65,7 +65,7 @@ class StatusOutput(TypedDict):
     """The output of `casty status --json`. With several clusters, all but `clusters` and `nodes` are None."""
 
     leader: str | None
-    spare: int | None
+    failure_tolerance: int | None
     problems: dict[str, str] | None
     outbox: OutboxSummary | None
     jobs: dict[str, JobSummary] | None
@@ -76,6 +76,12 @@ class StatusOutput(TypedDict):
     clusters: int
     nodes: dict[str, NodeStatus | None]
     """Each node's internal record, which is not public."""
+
+
+class ListedClass(CommonJobStatistics):
+    """The statistics of one job class."""
+
+    retrying: int
 
 
 class ListedBacklog(TypedDict):
@@ -123,7 +129,7 @@ class ListedJob(ListedMessage, _JobClass):
 class JobsOutput(TypedDict):
     """The output of `casty actors jobs --json`."""
 
-    classes: dict[str, JobStatistics]
+    classes: dict[str, ListedClass]
 
 
 class JobClassOutput(JobsOutput):
@@ -131,4 +137,4 @@ class JobClassOutput(JobsOutput):
 
     backlogs: list[ListedBacklog]
     jobs: list[ListedJob]
-    letters: list[ListedLetter]
+    dead_letters: list[ListedLetter]

@@ -84,13 +84,11 @@ class OutboxSection(OutboxCounts):
     """How long the oldest timer has been due."""
 
 
-class JobStatistics(TypedDict):
-    """The statistics of one job class (spec REPLICA-12). `casty actors jobs --json` prints them unchanged."""
+class CommonJobStatistics(TypedDict):
+    """The statistics of one job class that have the same keys on the wire and in `casty actors jobs --json`."""
 
     waiting: int
     running: int
-    paused: int
-    """The number of jobs that are waiting to be retried."""
     dead: int
     attempts: int
     failures: int
@@ -102,6 +100,13 @@ class JobStatistics(TypedDict):
     """1 if jobs are waiting for the rate limit, and otherwise 0."""
     failing: float
     """The age of the oldest job whose last attempt failed."""
+
+
+class JobStatistics(CommonJobStatistics):
+    """The statistics of one job class, as a node sends them (spec REPLICA-12)."""
+
+    paused: int
+    """The number of jobs that are waiting to be retried."""
 
 
 class ShardOwner(TypedDict):

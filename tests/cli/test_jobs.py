@@ -303,6 +303,7 @@ async def test_failing_job_is_found_behind_another_keys_backlog(cluster: Cluster
     answer = await jobs(system, "Export")
     assert round(answer["failing"]) == 10
     assert (answer["jobs"][-1]["key"], answer["jobs"][-1]["reason"]) == ("small", "backoff")
+    assert (answer["jobs"][-1]["phase"], answer["retrying"]) == ("retrying", 1)
 
 
 async def test_ten_largest_backlogs_are_listed(cluster: Cluster) -> None:
@@ -354,14 +355,14 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
         output = await casty(system, f"casty actors {command}")
         assert "Mail(to='bob')" in output
         assert output.replace("\n", "").isprintable()
-    first, second = (await jobs(system, "Mail"))["letters"]
+    first, second = (await jobs(system, "Mail"))["dead_letters"]
     await cluster.kill(await cluster.leader())
     await casty(system, f"casty actors jobs --retry {first['id']}")
     await casty(system, f"casty actors jobs --drop {second['id']}")
     await asyncio.sleep(10)
     assert ids[2:] == [first["job_id"]]
     after = await jobs(system, "Mail")
-    assert [after[key] for key in ("jobs", "letters", "dead", "attempts", "failures")] == [[], [], 0, 3, 2]
+    assert [after[key] for key in ("jobs", "dead_letters", "dead", "attempts", "failures")] == [[], [], 0, 3, 2]
     assert store_of(cluster.systems[await cluster.leader()]).data.count(b"j") == 0
     for name in (first["id"], first["id"][1:], "nonsense"):
         with pytest.raises(ChangeRefusedError, match="no unfinished job has the id"):

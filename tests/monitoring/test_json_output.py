@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from importlib import resources
 
-from casty.monitoring.json_output import ListedBacklog, ListedJob, ListedLetter
+from casty.monitoring.json_output import ListedBacklog, ListedClass, ListedJob, ListedLetter
 from casty.monitoring.report import Report
-from casty.node.status import JobStatistics
 
 PAGE = resources.files("casty").joinpath("docs/operations/status.md").read_text(encoding="utf-8")
 STATUS_TABLE, JOBS_TABLE = PAGE.partition("### JSON output")[2].split("`casty actors jobs --json`")
@@ -23,7 +22,12 @@ def test_the_manual_lists_every_public_key_of_the_status() -> None:
 
 
 def test_the_documented_keys_of_jobs_exist() -> None:
-    entries = {"classes": JobStatistics, "backlogs": ListedBacklog, "jobs": ListedJob, "letters": ListedLetter}
+    entries = {
+        "classes": ListedClass,
+        "backlogs": ListedBacklog,
+        "jobs": ListedJob,
+        "dead_letters": ListedLetter,
+    }
     rows = dict(re.findall(r"^\| `(\w+)` \|(.*)", JOBS_TABLE, re.MULTILINE))
     assert rows.keys() == entries.keys()
     for name, entry in entries.items():

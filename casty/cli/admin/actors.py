@@ -21,7 +21,7 @@ from casty.errors import (
 from casty.monitoring.diagnosis import outbox_summary
 from casty.monitoring.formatting import counted, duration
 from casty.monitoring.jobs import job_warnings
-from casty.monitoring.json_output import JobClassOutput, JobsOutput, ListedJob, ListedLetter
+from casty.monitoring.json_output import JobClassOutput, JobsOutput, ListedClass, ListedJob, ListedLetter
 from casty.monitoring.tables import backlog_rows, job_rows, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.node.status import JobStatistics, OutboxSection
@@ -91,15 +91,16 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
     answer = await ask(system, {"op": "jobs", "class": name}, arguments.timeout)
     classes: dict[str, JobStatistics] = answer["classes"]
     if name is None:
-        _print(JobsOutput(classes=classes), lambda _: _class_lines(classes, options), arguments)
+        listed = {job_class: _listed_class(stats) for job_class, stats in classes.items()}
+        _print(JobsOutput(classes=listed), lambda _: _class_lines(classes, options), arguments)
     elif name in classes:
         one = JobClassOutput(
-            classes={name: classes[name]},
+            classes={name: _listed_class(classes[name])},
             backlogs=answer.get("backlogs", []),
-            jobs=[cast("ListedJob", _decoded(job)) for job in answer["jobs"]],
-            letters=[cast("ListedLetter", _decoded(letter)) for letter in answer["letters"]],
+            jobs=[_listed_job(job) for job in answer["jobs"]],
+            dead_letters=[cast("ListedLetter", _decoded(letter)) for letter in answer["letters"]],
         )
-        _print(one, lambda _: _job_lines(one, name, options), arguments)
+        _print(one, lambda _: _job_lines(one, name, classes[name], options), arguments)
     else:
         known = printable(", ".join(classes)) or "none"
         raise ActorNotFoundError(
@@ -144,6 +145,21 @@ def _decoded(item: Message) -> Message:
     if item.get("progress") is not None:
         decoded["progress"] = value_text(item["progress"])
     return decoded
+
+
+def _listed_class(stats: JobStatistics) -> ListedClass:
+    """Return the public form of a job class's statistics. The protocol calls a retrying job "paused"."""
+    listed = dict(stats)
+    listed["retrying"] = listed.pop("paused")
+    return cast("ListedClass", listed)
+
+
+def _listed_job(job: Message) -> ListedJob:
+    """Return the public form of a queued job. The protocol calls a retrying job "paused"."""
+    listed = cast("ListedJob", _decoded(job))
+    if listed["phase"] == "paused":
+        listed["phase"] = "retrying"
+    return listed
 
 
 def _decoded_actor(actor: Message) -> Message:
@@ -280,10 +296,9 @@ def _statistics_lines(classes: Mapping[str, JobStatistics]) -> Iterator[Block]:
         yield from ("", *findings)
 
 
-def _job_lines(answer: JobClassOutput, name: str, options: str) -> Iterator[Block]:
-    stats = answer["classes"][name]
+def _job_lines(answer: JobClassOutput, name: str, stats: JobStatistics, options: str) -> Iterator[Block]:
     jobs = answer["jobs"]
-    yield from _statistics_lines(answer["classes"])
+    yield from _statistics_lines({name: stats})
     if answer["backlogs"]:
         yield from ("", "Largest backlogs:")
         yield TextTable(backlog_rows(answer["backlogs"]), indent=2)
@@ -295,7 +310,7 @@ def _job_lines(answer: JobClassOutput, name: str, options: str) -> Iterator[Bloc
     if any(item["error"] for item in jobs):
         yield from ("", "Jobs are retried automatically. Fix the cause, or cancel the job:")
         yield f"  casty actors jobs --cancel ID{options}"
-    yield from _letter_lines(answer["letters"], stats["dead"], "jobs", options)
+    yield from _letter_lines(answer["dead_letters"], stats["dead"], "jobs", options)
 
 
 def _open_job_lines(job: ListedJob) -> Iterator[str]:
