@@ -119,7 +119,8 @@ def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
 
 def _is_pure(module: str) -> bool:
     first_paragraph = _docstring(module).partition("\n\n")[0]
-    return module.startswith(PURE_PACKAGES) or "Pure." in first_paragraph.split()
+    package = ".".join(module.split(".")[:2])
+    return package in PURE_PACKAGES or "Pure." in first_paragraph.split()
 
 
 def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
