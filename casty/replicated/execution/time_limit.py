@@ -55,7 +55,7 @@ This ensures that a polling loop is eventually interrupted even while other thre
 
 _CASTY: Final = sys.modules["casty"].__path__[0] + os.sep
 _PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
-_VALUES: Final = _CASTY + "values"
+_SERIALIZATION: Final = _CASTY + "serialization"
 _EXECUTOR: Final = os.path.join(os.path.dirname(__file__), "executor.py")
 _LOGGING: Final = os.path.dirname(logging.__file__)
 _PYTHON: Final = sysconfig.get_path("stdlib")
@@ -279,7 +279,7 @@ class TimeLimit(SliceObserver):
         """
         file = frame.f_code.co_filename
         if _is_casty(file):
-            is_safe = file.startswith(_VALUES)
+            is_safe = file.startswith(_SERIALIZATION)
         else:
             is_safe = is_busy or not _is_python(file)
         if not (self._is_running and is_safe) or self._is_protected_import(frame):
