@@ -154,7 +154,7 @@ async def test_an_operator_can_delete_only_a_table_without_hosts(capsys: pytest.
             "delete",
             "$shards/room",
             "--yes",
-            "--seed",
+            "--seeds",
             str(member.listen),
             "--cluster",
             CLUSTER,
