@@ -92,8 +92,12 @@ def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:
         for _, value in records(space):
             decode(value)
     outbox = outbox_counts(data)
-    kinds = {"waiting": "waiting message", "dead": "dead letter", "timers": "timer"}
-    yield f"outbox: {', '.join(counted(outbox[key], kind) for key, kind in kinds.items())}"
+    counts = [
+        counted(outbox["waiting"], "waiting message"),
+        counted(outbox["dead"], "dead letter"),
+        counted(outbox["timers"], "timer"),
+    ]
+    yield f"outbox: {', '.join(counts)}"
     yield f"idempotency keys: {data.count(IDEMPOTENCY):,}"
 
 
