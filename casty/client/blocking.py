@@ -28,6 +28,7 @@ from casty.base.arguments import check_keywords, checked_timeout
 from casty.base.futures import fail, resolve
 from casty.client.client import BlockingOptions, Client, parts_of
 from casty.client.distributed import RelayedRef
+from casty.client.environment import arguments_from_environment
 from casty.client.thread import CHECK_SECONDS, ClientThread, NoAnswerError
 from casty.errors import (
     AskTimeoutError,
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from casty.replicated.api.actor import QueryOf
 
 
-def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> BlockingClient:
+def connect_blocking(seeds: Iterable[str] | None = None, **options: Unpack[BlockingOptions]) -> BlockingClient:
     """Create a synchronous client, for use in Django, Flask, Celery, scripts and notebooks.
 
     Create one client for the whole program, for example at import time, and share it among threads and
@@ -55,7 +56,8 @@ def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -
     garbage-collected without `close` closes itself and emits a `ResourceWarning`.
 
     Args:
-        seeds: Addresses of one or more members, such as `["10.0.0.1:8001"]`.
+        seeds: Addresses of one or more members, such as `["10.0.0.1:8001"]`. If omitted, the client is
+            configured from the environment, as described for `connect`.
         **options: The keyword arguments of `connect`, except `on_dead_letter`: a blocking `send` raises
             its errors instead. An `interceptor` runs in the client's thread and must not call the client.
 
@@ -64,7 +66,8 @@ def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -
 
     Raises:
         TypeError: An argument has the wrong type.
-        ValueError: An argument has an invalid value.
+        ValueError: An argument or setting is invalid, there are no seeds, or the environment's TLS settings
+            are incomplete or misspelled.
         ssl.SSLError: A certificate or key file cannot be loaded.
 
     Example:
@@ -76,6 +79,8 @@ def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -
         <BlockingRef account/42>
         >>> client.close()
     """
+    if seeds is None:
+        return BlockingClient(**arguments_from_environment(options))
     return BlockingClient(seeds, **options)
 
 

@@ -15,7 +15,7 @@ from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.main import main
 from casty.cli.node.settings import FILE_KEYS, Settings, Sources
-from casty.cli.node.unknown_settings import CRITICAL, intended_setting
+from casty.node.unknown_settings import CRITICAL, intended_setting
 from conformance.harness.node.contract import Launch
 
 SECRET = "hunter2"

@@ -1,7 +1,6 @@
 """Sync all orders to SQLite, resuming from the saved cursor after a restart."""
 
 import asyncio
-import os
 import sqlite3
 from contextlib import closing, suppress
 from dataclasses import astuple
@@ -41,7 +40,7 @@ async def copy(client: casty.Client, database: sqlite3.Connection) -> None:
 
 
 async def main() -> None:
-    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
+    async with casty.connect() as client:
         with closing(sqlite3.connect("shop.db")) as database:
             await copy(client, database)
 

@@ -1,7 +1,6 @@
 """The shop's web server. It is stateless, so you can run several."""
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Annotated
@@ -34,7 +33,7 @@ WAIT_SECONDS = 15
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, object]]:
-    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
+    async with casty.connect() as client:
         yield {"casty": client}
 
 

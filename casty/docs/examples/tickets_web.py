@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import asdict
@@ -20,7 +19,7 @@ EVENT = "event/jazz"
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, object]]:
-    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
+    async with casty.connect() as client:
         yield {"casty": client}
 
 

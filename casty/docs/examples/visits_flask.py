@@ -7,7 +7,7 @@ from flask import Flask
 import casty
 from visits import Page, Visit
 
-client = casty.connect_blocking(os.environ["CASTY_SEEDS"].split(","))
+client = casty.connect_blocking()
 client.wait_ready(timeout=30)  # Optional: fail at startup if the client is misconfigured.
 app = Flask(__name__)
 
