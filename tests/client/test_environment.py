@@ -64,6 +64,7 @@ def test_invalid_settings_are_refused(name: str, value: str, error: str) -> None
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("system")
 async def test_explicit_arguments_take_precedence(cluster: Cluster) -> None:
     seeds = list(seeds_of(cluster).values())
     with patch.dict(os.environ, CASTY_SEEDS=",".join(seeds), CASTY_CLUSTER="other", CASTY_TLS_CA="ca.pem"):
