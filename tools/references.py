@@ -49,15 +49,19 @@ def metrics() -> Iterator[str]:
     )
 
 
-def _keywords(function: Callable[..., object], described: object, *, omit: str = "") -> Iterator[str]:
+def _keywords(
+    function: Callable[..., object], described: Callable[..., object], *, omit: str = ""
+) -> Iterator[str]:
     """Tabulate the parameters of `function`, using the Args section in the docstring of `described`."""
     meanings: dict[str, str] = {}
     section = re.search(r"(?m)^Args:\n((?:    .*\n?)+)", inspect.getdoc(described) or "")
     for name, text in re.findall(r"(?m)^    (\w+): (.*(?:\n     .*)*)", section[1] if section else ""):
         meanings[name] = " ".join(text.split())
+    # The public signature takes precedence, because it may add a default.
+    parameters = {**inspect.signature(function).parameters, **inspect.signature(described).parameters}
     rows = (
         (f"`{name}`", "required" if of.default is of.empty else f"`{of.default!r}`", meanings[name])
-        for name, of in inspect.signature(function).parameters.items()
+        for name, of in parameters.items()
         if of.kind is not of.VAR_KEYWORD and name != omit
     )
     yield from table(("option", "default", "meaning"), rows)
