@@ -45,6 +45,7 @@ from casty.node.address import Address
 from casty.node.endpoint import Endpoint
 from casty.node.options import FRAME_BYTES_MAX
 from casty.raft.types import NodeId
+from casty.raft_host.calls.leader_route import describe_unreachable_leader
 from casty.wire.frames import Frame
 from casty.wire.messages import REQUESTS_VERSION, AskResponse, ErrorFrame, Hello, Peers, Ping, Responses
 
@@ -100,6 +101,8 @@ class _Target:
     is_member: bool = False
     """Whether the node at this address belongs to the client's cluster."""
     leads: bool = False
+    reported_leader: tuple[NodeId, Address | None] | None = None
+    """The id and address of the leader that the node follows, according to its latest peer list."""
     serves_reads: bool = False
     """Whether the node is a follower or learner that offers to serve reads."""
     avoided_until: float = 0.0
@@ -139,9 +142,18 @@ class Connections:
 
     def explain(self) -> str:
         """Describe why no leader is connected, for error messages."""
-        return "; ".join(
-            ["no leader is known", *(each.problem for each in self._targets.values() if each.problem)]
-        )
+        problems = [each.problem for each in self._targets.values() if each.problem]
+        return "; ".join([self._describe_missing_leader(), *problems])
+
+    def _describe_missing_leader(self) -> str:
+        members = {each.node_id: target for each, target in self._connected.items() if _is_usable(target)}
+        for target in members.values():
+            if target.reported_leader is None:
+                continue
+            leader, address = target.reported_leader
+            if leader not in members:  # Otherwise it has stepped down, and the report is stale.
+                return describe_unreachable_leader(leader, address)
+        return "no leader is known"
 
     def refusal(self) -> HandshakeError | None:
         """Return an error if no member is connected and the handshake was rejected for every seed."""
@@ -391,6 +403,7 @@ class Connections:
                 members[NodeId(node_id)] = listed_address(text, connection)
         target.is_member = True
         target.leads = view.leader == hello.node_id
+        target.reported_leader = None if view.leader is None else (view.leader, members.get(view.leader))
         target.serves_reads = bool(view.serves_reads)
         target.problem = "" if view.leader else f"node {hello.node_id} does not know the leader"
         if target.leads:  # Only the leader's member list is sure to be current.

@@ -13,6 +13,7 @@ from casty import Client, DistributedActorSystem
 from casty.node.endpoint import Endpoint
 from casty.replicated.execution.executor import Executor
 from casty.testing import Cluster
+from casty.testing.virtual_time import ADDRESS
 from casty.wire.messages import MessageCodec, Requests, Responses
 from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup
 from tests.client.inside import client_parts
@@ -104,6 +105,39 @@ async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, clien
     asked = asyncio.ensure_future(ref.ask(Add(), timeout=None))
     await asyncio.gather(*map(cluster.restart, names))
     assert await asked == 1
+
+
+@pytest.mark.parametrize("is_node", [False, True], ids=["client", "non-member node"])
+@pytest.mark.parametrize("survivors", [0, 1])
+async def test_an_unreachable_leader_is_named_for_as_long_as_a_member_reports_it(
+    cluster: Cluster, follower: str, is_node: bool, survivors: int
+) -> None:
+    """Only one follower is reachable, as through a tunnel. The commands connect as non-member nodes."""
+    leader = await cluster.leader()
+    addresses = seeds_of(cluster)
+    seeds = [addresses.pop(follower)]
+    for address in addresses.values():
+        host = address.rpartition(":")[0]
+        cluster.computers.network.wall(ADDRESS, host, refuses=True)
+        cluster.computers.network.wall(host, ADDRESS, refuses=True)
+    text = f"cannot reach the leader, {leader}, at {addresses[leader]}"
+    caller = DistributedActorSystem(ADDRESS, 0, seeds, member=False) if is_node else casty.connect(seeds)
+    async with caller:
+        ref = caller.ref("counter/a", Counter)
+        for message in (Add(), Get()):
+            with pytest.raises(casty.NotExecutedError, match=text):
+                await ref.ask(message, timeout=1)
+        with pytest.raises(TimeoutError, match=text):
+            async with caller.lease("job", timeout=1):
+                pass
+        if isinstance(caller, DistributedActorSystem):
+            with pytest.raises(casty.ChangeRefusedError, match=text):
+                await caller.transfer_leadership(timeout=1)
+
+        for name in [follower, *addresses][survivors:]:
+            await cluster.kill(name)
+        with pytest.raises(casty.NotExecutedError, match="no leader is known"):
+            await ref.ask(Get(), timeout=10)
 
 
 async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedActorSystem) -> None:

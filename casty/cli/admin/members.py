@@ -17,7 +17,7 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import Listed, Report
 from casty.raft.quorum import majority
-from casty.raft_host.calls.leader_route import PAUSE_SECONDS
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS, describe_unreachable_leader
 
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
@@ -68,8 +68,8 @@ async def _change_with_progress(
 async def _require_reachable_leader(system: DistributedActorSystem) -> Report:
     """Fetch the cluster's status. Raises ChangeRefusedError if the leader is not directly reachable."""
     report = await fetch_cluster_report(system)
-    if report.leader in report.relays:
-        raise ChangeRefusedError(f"nothing was done: this command cannot reach the leader, {report.leader}")
+    if report.leader is not None and report.leader in report.relays:
+        raise ChangeRefusedError(f"nothing was done: {describe_unreachable_leader(report.leader)}")
     return report
 
 

@@ -11,6 +11,7 @@ from casty.base.futures import resolve
 from casty.base.timer import Timer
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
 from casty.network.connection import Connection
+from casty.node.address import Address
 from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 
@@ -49,6 +50,14 @@ class LeaderRoute(ABC):
     def require(self) -> NodeId:
         """Return the leader's id, or raise NotExecutedError if no leader is reachable."""
         return self.connection().node_id
+
+    def problem(self) -> str | None:
+        """Return why no leader is reachable, or None if one is."""
+        try:
+            self.require()
+        except NotExecutedError as error:
+            return str(error)
+        return None
 
     @abstractmethod
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
@@ -125,6 +134,15 @@ class LeaderRoute(ABC):
             if asked != leader and not scope.expired():
                 scope.reschedule(self._endpoint.loop.time())
         self._resume()
+
+
+def describe_unreachable_leader(leader: str, address: Address | None = None) -> str:
+    """Return the error text for a leader that another member reports, but this process is not connected to."""
+    where = "" if address is None else f", at {address}"
+    return (
+        f"this process cannot reach the leader, {leader}{where}; unless the leader has just failed, add an "
+        "address that reaches it to the seeds, or connect from the members' network"
+    )
 
 
 def _overdue(seconds: float, reason: str) -> NotExecutedError:

@@ -10,7 +10,7 @@ from casty.network.mesh import Mesh
 from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import ClusterId, NodeId
-from casty.raft_host.calls.leader_route import LeaderRoute
+from casty.raft_host.calls.leader_route import LeaderRoute, describe_unreachable_leader
 from casty.raft_host.members.identity import ClusterIdentity
 from casty.remote.messaging import RemoteMessaging
 
@@ -39,11 +39,17 @@ class NodeRoute(LeaderRoute):
         leader = self._cluster.leader_id
         if leader is None:
             details = [*self._mesh.refusals.reasons(), *self._cluster.quorum_advice()]
-            raise NotExecutedError("; ".join(["no leader is known", *details]))
+            raise NotExecutedError("; ".join([self._describe_missing_leader(), *details]))
         connection = self._remote.connection_to(leader, MEMBER)
         if connection is None:
             raise NotExecutedError(f"the leader, {leader}, is not connected")
         return connection
+
+    def _describe_missing_leader(self) -> str:
+        leader = self._cluster.unreachable_leader
+        if leader is None:
+            return "no leader is known"
+        return describe_unreachable_leader(leader, self._mesh.address_book.address_of(leader))
 
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
         return self._remote.ref(leader, actor, MEMBER).ask(message, timeout=None)

@@ -50,6 +50,8 @@ class ClusterIdentity(MeshObserver):
         self._leader_observers: list[Callable[[], None]] = []
         self._reported_leader: NodeId | None = None
         """The leader according to other nodes, for a node that does not get the log."""
+        self._leader_by_member: dict[NodeId, NodeId | None] = {}
+        """The leader that each connected member reported last. Used only to explain errors."""
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
@@ -105,6 +107,16 @@ class ClusterIdentity(MeshObserver):
         if is_unsure and self._mesh.address_book.is_reaching_seeds:
             return None
         return self._reported_leader
+
+    @property
+    def unreachable_leader(self) -> NodeId | None:
+        """The leader that a connected member reports, if this node has no leader and is not connected to it."""
+        if self.leader_id is not None or self.gets_log:
+            return None
+        for leader in self._leader_by_member.values():
+            if leader is not None and not self._mesh.routes.of(leader, MEMBER):
+                return leader
+        return None
 
     def quorum_advice(self) -> list[str]:
         """Return the advice, if any, for an error about a missing leader.
@@ -257,7 +269,13 @@ class ClusterIdentity(MeshObserver):
             and message.clock is None
             and not message.leaving
         ):
+            if hello.member:
+                self._leader_by_member[connection.node_id] = message.leader
             self._record_leader(connection.node_id, message.leader)
+
+    def connection_ended(self, connection: Connection) -> None:
+        if connection.hello is not None and not self._mesh.routes.of(connection.node_id, MEMBER):
+            self._leader_by_member.pop(connection.node_id, None)
 
     def _record_leader(self, sender: NodeId, leader: NodeId | None) -> None:
         """Record which node a peer reports as the leader.
