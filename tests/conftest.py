@@ -22,8 +22,8 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
-# These tests need SeaweedFS, and fail without it. They run only when they are named, as `.ci/full s3` does.
-collect_ignore = ["archive/s3"]
+# These tests need SeaweedFS or Helm, and fail without it. They run only when they are named, as in `.ci/full`.
+collect_ignore = ["archive/s3", "chart"]
 
 if sys.platform == "win32":
     # The conformance suite and the development tools do not run on Windows, nor can they be imported there.

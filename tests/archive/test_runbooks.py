@@ -92,7 +92,10 @@ def podman_container() -> files.Launch:
 
 
 def kubernetes_pod(number: int = 0) -> files.Launch:
-    return files.pod(number, "statefulset-single.yaml")
+    """Return the command and environment of a member's pod in the Helm chart, with `replicas: 1`."""
+    variables = {"CASTY_NODE_ID": f"shop-{number}", "CASTY_EXPECTED_CLUSTER_SIZE": "1"}
+    script = files.text_of("chart/files/member.sh")
+    return files.Launch(["sh", "-c", script], files.image().environment | variables)
 
 
 class Machine:
@@ -271,11 +274,27 @@ async def test_container_needs_its_archive_only_if_its_disk_is_empty(url: str, t
     assert (done.status, done.out) == (78, ""), done
 
 
-async def test_second_replica_refuses_to_start(url: str, tmp_path: Path) -> None:
-    machine = Machine(tmp_path / "machine", url, {})
-    done = await machine.run(machine.container(kubernetes_pod(1)))
-    assert done.status == 78
-    assert "set replicas to 1" in done.err
+async def test_second_pod_joins_and_the_first_no_longer_restores_itself(url: str, tmp_path: Path) -> None:
+    """[ACTOR-131] Neither pod takes the archive over, although both are configured for a single node.
+
+    `kubectl scale` leads to this. Nothing is written after the cluster has grown.
+    """
+    first = Machine(tmp_path / "first", url, {})
+    second = Machine(tmp_path / "second", url, {"CASTY_SEEDS": first.address})
+    container = first.container(kubernetes_pod(0))
+    async with first.serve(container):
+        await first.ask(1, "pay")
+        await first.wait_for_receipt(1)
+    async with first.serve(container), second.serve(second.container(kubernetes_pod(1))):
+        async with asyncio.timeout(BOUND):
+            while second.data.with_suffix(".joining").exists():
+                await asyncio.sleep(PAUSE_SECONDS)
+        assert "2 of 2 voters" in (await casty("status", "--seeds", first.address)).out
+
+        replacement = Machine(tmp_path / "replacement", url, {})
+        done = await replacement.run(replacement.container(kubernetes_pod(0)))
+        assert done.status == 78
+        assert "has had 2 members" in done.err
 
 
 async def test_rehearsal_shows_the_data_and_runs_no_job(

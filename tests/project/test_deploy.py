@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 
 import pytest
-import yaml
 
 from casty import ActorSystem
 from casty.cli.arguments import parse
@@ -43,7 +42,7 @@ def test_the_page_of_the_alerts_is_up_to_date() -> None:
     assert files.PAGE.read_text() == files.page(), "run tools/dev deploy-check --write"
 
 
-@pytest.mark.parametrize("launch", [files.unit(), files.image(), files.pod(0)], ids=["unit", "image", "pod"])
+@pytest.mark.parametrize("launch", [files.unit(), files.image()], ids=["unit", "image"])
 def test_a_deployed_node_has_a_disk_fixed_ports_and_tls(launch: files.Launch) -> None:
     settings = settings_of(launch)
     assert (settings.persistence_dir or "").startswith("/var/lib/casty")
@@ -59,35 +58,11 @@ def test_the_worker_unit_takes_its_settings_from_the_environment() -> None:
     assert (settings.app, settings.tls_cert) == ("shop:work", "/etc/casty/worker.pem")
 
 
-def test_the_pods_are_each_other_s_seeds() -> None:
-    pods = [settings_of(files.pod(number)) for number in range(3)]
-    assert [(pod.node_id, pod.expected_cluster_size) for pod in pods] == [
-        ("casty-0", 3),
-        ("casty-1", 3),
-        ("casty-2", 3),
-    ]
-    assert all(pod.seeds == tuple(each.advertise for each in pods) and pod.tls for pod in pods)
-
-
-def test_network_policy_matches_the_labels_and_ports_of_the_pods() -> None:
-    """Kubernetes accepts a selector or port name that matches nothing, leaving the pods open or cut off."""
-    objects = {each["kind"]: each for each in yaml.safe_load_all(files.text_of("statefulset.yaml"))}
-    pod = objects["StatefulSet"]["spec"]["template"]
-    members = {"matchLabels": pod["metadata"]["labels"]}
-    policy = yaml.safe_load(files.text_of("networkpolicy.yaml"))["spec"]
-    sources = {port["port"]: rule["from"] for rule in policy["ingress"] for port in rule["ports"]}
-
-    assert policy["podSelector"] == members
-    assert sources.keys() == {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
-    assert {"podSelector": members} in sources["cluster"]
-
-
 @pytest.mark.parametrize(
     ("path", "setting"),
     [
         ("deploy/casty.service", "TimeoutStopSec="),
-        ("deploy/statefulset.yaml", "terminationGracePeriodSeconds: "),
-        ("deploy/statefulset-single.yaml", "terminationGracePeriodSeconds: "),
+        ("deploy/chart/templates/_helpers.tpl", "terminationGracePeriodSeconds: "),
         ("operations/container.md", "--stop-timeout "),
         ("operations/restore-runbooks.md", "--stop-timeout "),
     ],
@@ -111,5 +86,5 @@ def test_a_missing_program_is_an_error_that_says_how_to_install_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(CheckError, match=r"promtool is missing: apt-get .*\netcd is missing: micromamba"):
-        programs.require(["promtool", "etcd"])
+    with pytest.raises(CheckError, match=r"promtool is missing: apt-get .*\nhelm is missing: micromamba"):
+        programs.require(["promtool", "helm"])

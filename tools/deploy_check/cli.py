@@ -5,20 +5,21 @@ from __future__ import annotations
 import argparse
 import shutil
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from casty.cli.console import complain, program
-from deploy_check import files, live, programs, static
+from deploy_check import files, kubernetes, live, programs, static
 from stress.nodes import CheckError
 
-CHECKS: Final = {
+CHECKS: Final[dict[str, tuple[Callable[[Path], None], list[str]]]] = {
     "rules": (static.check_rules, ["promtool"]),
     "systemd": (static.check_unit, ["systemd-analyze"]),
-    "kubernetes": (static.check_kubernetes, ["etcd", "kube-apiserver", "kubectl"]),
     "alerts": (live.check_alerts, ["prometheus", "promtool", "mount"]),
 }
-"""The function and the required programs of each check, by name."""
+"""The function and the required programs of each default check, by name."""
 
 
 @program
@@ -27,15 +28,26 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="tools/dev deploy-check", description="Checks casty/docs/deploy.", allow_abbrev=False
     )
-    parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (default: all)")
+    parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (the defaults), or kubernetes")
     parser.add_argument("--write", action="store_true", help="only regenerate the alerts page")
+    group = parser.add_argument_group("required for kubernetes")
+    group.add_argument("--kubeconfig", type=Path, metavar="FILE", help="the cluster to create a namespace in")
+    group.add_argument("--image", metavar="REPOSITORY:TAG", help="the shop's image, available to that cluster")
+    group.add_argument(
+        "--archive-env", type=Path, metavar="FILE", help="CASTY_ARCHIVE and the variables of a scratch bucket"
+    )
     arguments = parser.parse_args()
-    if unknown := set(arguments.check) - set(CHECKS):
+    if unknown := set(arguments.check) - {*CHECKS, "kubernetes"}:
         parser.error(f"unknown checks: {', '.join(sorted(unknown))}")
     if arguments.write:
         files.PAGE.write_text(files.page(), encoding="utf-8")
         return 0
     chosen = {name: CHECKS[name] for name in CHECKS if name in (arguments.check or CHECKS)}
+    options = {name: getattr(arguments, name) for name in ("kubeconfig", "image", "archive_env")}
+    if "kubernetes" in arguments.check or any(options.values()):
+        if not all(options.values()):
+            parser.error("the kubernetes check needs --kubeconfig, --image and --archive-env")
+        chosen["kubernetes"] = (partial(kubernetes.check_kubernetes, **options), ["helm", "kubectl"])
     folder = None
     try:
         programs.require(name for _, needed in chosen.values() for name in needed)

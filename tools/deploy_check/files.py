@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import textwrap
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import yaml
 
 DEPLOY: Final = Path(__file__).resolve().parents[2] / "casty" / "docs" / "deploy"
+CHART: Final = DEPLOY / "chart"
 PAGE: Final = DEPLOY.parent / "operations" / "alerts.md"
 MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
 
@@ -56,21 +56,6 @@ def image() -> Launch:
     """Return the default command of the container image."""
     text = text_of("Containerfile")
     return Launch(json.loads(_after("CMD ", text)), _variables(_after("ENV ", text)))
-
-
-def pod(number: int, manifest: str = "statefulset.yaml") -> Launch:
-    """Return the command of a StatefulSet's pod `number` in the namespace "shop".
-
-    `$(NAME)` is expanded to the value of an earlier variable, as Kubernetes does.
-    """
-    (found,) = (each for each in yaml.safe_load_all(text_of(manifest)) if each["kind"] == "StatefulSet")
-    (container,) = found["spec"]["template"]["spec"]["containers"]
-    fields = {"metadata.name": f"{found['metadata']['name']}-{number}", "metadata.namespace": "shop"}
-    variables: dict[str, str] = {}
-    for each in container["env"]:
-        value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
-    return Launch(container.get("command", []) + container["args"], image().environment | variables)
 
 
 def _after(start: str, text: str) -> str:

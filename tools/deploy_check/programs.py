@@ -12,16 +12,13 @@ from typing import Final
 
 from stress.nodes import CheckError
 
-CONDA: Final = (
-    "micromamba create -p DIR -c conda-forge kubernetes-server kubernetes-client etcd; add DIR/bin to PATH"
-)
+CONDA: Final = "micromamba create -p DIR -c conda-forge kubernetes-client kubernetes-helm; add DIR/bin to PATH"
 INSTALL: Final = {
     "prometheus": "apt-get install prometheus",
     "promtool": "apt-get install prometheus (since Debian 13: promtool)",
     "mount": "apt-get install mount",
     "systemd-analyze": "apt-get install systemd",
-    "etcd": CONDA,
-    "kube-apiserver": CONDA,
+    "helm": CONDA,
     "kubectl": CONDA,
 }
 
