@@ -22,7 +22,10 @@ fi
 # while a member that an operator has removed stays out.
 while [ -e "$joining" ]; do
   sleep 5
-  if casty members add "$CASTY_NODE_ID" >/dev/null; then
+  # Above status 1, the cluster cannot accept the request, whose retries would flood the members' logs.
+  status=0
+  casty status >/dev/null 2>&1 || status=$?
+  if [ "$status" -le 1 ] && casty members add "$CASTY_NODE_ID" >/dev/null; then
     rm "$joining"
   fi
 done &
