@@ -91,6 +91,10 @@ def podman_container() -> files.Launch:
     return files.Launch([program, *arguments], files.image().environment | variables)
 
 
+FORMED_RELEASE = {"CASTY_JOIN_ONLY": "1"}
+"""The variables that the Helm chart adds once the cluster has formed."""
+
+
 def kubernetes_pod(number: int = 0) -> files.Launch:
     """Return the command and environment of a member's pod in the Helm chart, with `replicas: 1`."""
     variables = {"CASTY_NODE_ID": f"shop-{number}", "CASTY_EXPECTED_CLUSTER_SIZE": "1"}
@@ -235,9 +239,13 @@ async def running_production(folder: Path, url: str) -> AsyncIterator[None]:
     assert invoices == {"1": "pending", "2": "pending"}
 
 
-@pytest.mark.parametrize("launch", [podman_container(), kubernetes_pod()], ids=["podman", "kubernetes"])
+@pytest.mark.parametrize(
+    ("launch", "once_formed"),
+    [(podman_container(), {}), (kubernetes_pod(), FORMED_RELEASE)],
+    ids=["podman", "kubernetes"],
+)
 async def test_container_restores_itself_onto_an_empty_disk(
-    launch: files.Launch, url: str, tmp_path: Path
+    launch: files.Launch, once_formed: Mapping[str, str], url: str, tmp_path: Path
 ) -> None:
     """[ACTOR-130] A container that lost its disk restores itself from the archive, and runs its pending job.
 
@@ -250,6 +258,7 @@ async def test_container_restores_itself_onto_an_empty_disk(
 
     shutil.rmtree(machine.data)
     del machine.variables["NO_WORKER"]
+    machine.variables.update(once_formed)
     async with machine.serve(container):
         assert await machine.wait_for_receipt(1) == "real-receipt"
         await machine.ask(2, "pay")
@@ -274,6 +283,14 @@ async def test_container_needs_its_archive_only_if_its_disk_is_empty(url: str, t
     assert (done.status, done.out) == (78, ""), done
 
 
+async def test_new_release_leaves_the_archive_of_another_alone(url: str, tmp_path: Path) -> None:
+    """[ACTOR-130] A staging release that was given production's archive refuses to start."""
+    async with running_production(tmp_path, url):
+        staging = Machine(tmp_path / "staging", url, {})
+        done = await staging.run(staging.container(kubernetes_pod()))
+        assert done.status == 78, done
+
+
 async def test_second_pod_joins_and_the_first_no_longer_restores_itself(url: str, tmp_path: Path) -> None:
     """[ACTOR-131] Neither pod takes the archive over, although both are configured for a single node.
 
@@ -291,7 +308,7 @@ async def test_second_pod_joins_and_the_first_no_longer_restores_itself(url: str
                 await asyncio.sleep(PAUSE_SECONDS)
         assert "2 of 2 voters" in (await casty("status", "--seeds", first.address)).out
 
-        replacement = Machine(tmp_path / "replacement", url, {})
+        replacement = Machine(tmp_path / "replacement", url, FORMED_RELEASE)
         done = await replacement.run(replacement.container(kubernetes_pod(0)))
         assert done.status == 78
         assert "has had 2 members" in done.err

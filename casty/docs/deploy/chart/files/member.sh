@@ -9,7 +9,8 @@ if [ "$ordinal" -ge "$CASTY_EXPECTED_CLUSTER_SIZE" ]; then
 fi
 
 if [ "$ordinal" = 0 ] && [ "$CASTY_EXPECTED_CLUSTER_SIZE" = 1 ]; then
-  if [ -n "${CASTY_ARCHIVE:-}" ]; then
+  # A release that has never formed a cluster has lost nothing. Data in its archive may belong to a running one.
+  if [ -n "${CASTY_ARCHIVE:-}" ] && [ -n "${CASTY_JOIN_ONLY:-}" ]; then
     # --if-missing refuses the archive of a larger cluster, whose other members may have newer data.
     casty restore "$CASTY_ARCHIVE" "$CASTY_PERSISTENCE_DIR" --node-id "$CASTY_NODE_ID" \
       --if-missing --take-over --resume
