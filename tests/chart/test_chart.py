@@ -102,6 +102,8 @@ def test_selectors_match_only_the_intended_pods_of_their_release() -> None:
         ("image.tag=", "set image.tag"),
         ("replicas=3,removedMembers={shop-2}", "includes shop-2"),
         ("env.CASTY_JOIN_ONLY=0", "the chart sets CASTY_JOIN_ONLY"),
+        ("env.CASTY_PERSISTENCE_DIR=/tmp/data", "depend on the image's CASTY_PERSISTENCE_DIR"),
+        (f"clients.{'w' * 59}.command={{sh}}", "exceeds 63 characters"),
         ("clients.node.command={sh}", "is reserved"),
         ("dashboard.browse=true,networkPolicy.enabled=false", "would show your data"),
     ],
@@ -109,3 +111,9 @@ def test_selectors_match_only_the_intended_pods_of_their_release() -> None:
 def test_invalid_values_are_refused(setting: str, error: str) -> None:
     with pytest.raises(CheckError, match=error):
         render(setting)
+
+
+@pytest.mark.parametrize("release", ["shop.eu", "42", "s" * 53])
+def test_release_name_that_kubernetes_cannot_use_is_refused(release: str) -> None:
+    with pytest.raises(CheckError, match="must start with a letter"):
+        render(release=release)

@@ -2,6 +2,16 @@
 {{- $release := .Release.Name }}
 {{- $replicas := int .Values.replicas }}
 
+{{- /* Helm accepts names for which Kubernetes creates no Service or no pods. */}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $release) }}
+  {{- fail (printf "the release name %q must start with a letter, and have no dots and at most 52 characters" $release) }}
+{{- end }}
+{{- range keys .Values.clients }}
+  {{- if gt (len (print $release "-" .)) 63 }}
+    {{- fail (printf "the name %s-%s exceeds 63 characters; shorten the release's or the client's name" $release .) }}
+  {{- end }}
+{{- end }}
+
 {{- /* Claims show the cluster's size even after the StatefulSet was deleted or scaled by hand. */}}
 {{- $surplus := list }}
 {{- $isConfirmed := true }}
@@ -31,6 +41,12 @@
 {{- range list "CASTY_NODE_ID" "CASTY_ADVERTISE" "CASTY_SEEDS" "CASTY_EXPECTED_CLUSTER_SIZE" "CASTY_JOIN_ONLY" }}
   {{- if hasKey $.Values.env . }}
     {{- fail (printf "the chart sets %s; remove it from env" .) }}
+  {{- end }}
+{{- end }}
+
+{{- range list "CASTY_PERSISTENCE_DIR" "CASTY_HOST" "CASTY_PORT" "CASTY_HTTP" }}
+  {{- if hasKey $.Values.env . }}
+    {{- fail (printf "the chart's volumes and ports depend on the image's %s; remove it from env" .) }}
   {{- end }}
 {{- end }}
 
