@@ -47,6 +47,14 @@ spec:
                   fieldPath: metadata.name
             - name: CASTY_ADVERTISE
               value: $(CASTY_NODE_ID).{{ include "casty.address" . }}
+            {{- if .Values.archive.enabled }}
+            # Naming the key keeps a pod from starting without backups if the Secret lacks it.
+            - name: CASTY_ARCHIVE
+              valueFrom:
+                secretKeyRef:
+                  name: {{ .Release.Name }}-archive
+                  key: CASTY_ARCHIVE
+            {{- end }}
             {{- if .Values.dashboard.browse }}
             - name: CASTY_HTTP_BROWSE
               value: "1"
