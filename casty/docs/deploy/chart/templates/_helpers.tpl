@@ -108,7 +108,8 @@ volumeMounts:
   {{- else }}
   value: {{ include "casty.address" .root }}
   {{- end }}
-{{- range $name, $value := .values.env }}
+{{- /* Clients must know the members' cluster name. */}}
+{{- range $name, $value := merge (dict) (.values.env | default dict) (pick .root.Values.env "CASTY_CLUSTER") }}
 - name: {{ quote $name }}
   value: {{ include "casty.string" $value | quote }}
 {{- end }}
