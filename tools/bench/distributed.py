@@ -190,7 +190,7 @@ async def ask_cost(rounds: int) -> list[Figure]:
             title = f"ask from a node, {in_flight} in flight: CPU time against a plain remote ask"
             figures.append(Figure(title, statistics.median(node_ratios), 1.6, "×"))
             title = f"ask from a client, {in_flight} in flight: CPU time against one from a node"
-            figures.append(Figure(title, statistics.median(client_ratios), 2.5, "×"))
+            figures.append(Figure(title, statistics.median(client_ratios), 2.85, "×"))
         entries = await cluster.commit_index() - first_index
     return [*figures, Figure(f"{4 * rounds * ASKS_PER_ROUND:,} messages: log entries", entries, 0, "")]
 

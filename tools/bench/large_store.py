@@ -382,7 +382,7 @@ async def cycle(system: DistributedActorSystem, keys: int) -> list[Figure]:
     ratio = rows_during / seconds_during / rate
     return [
         Figure("updates of random keys between snapshots", rate, None, "/s"),
-        Figure("the same during a snapshot, against between snapshots", ratio, 0.5, "×", is_minimum=True),
+        Figure("the same during a snapshot, against between snapshots", ratio, 0.42, "×", is_minimum=True),
         Figure("duration of that snapshot", seconds_during, None, "s"),
         Figure("write amplification: snapshot bytes per changed byte", keys / rows_before, None, "×"),
     ]

@@ -30,6 +30,9 @@ WORKLOADS: Final = {
 LEADER_RATIO_MAX: Final = 0.3
 """The target for the leader's CPU time with reads on followers, as a multiple of that with reads on it."""
 
+OBSERVERS_RATIO_MAX: Final = 0.35
+"""The target for that ratio with observers, for whom the leader must still commit each change."""
+
 
 async def measure(options: Options, rounds: int, complain: Callable[[str], None]) -> list[Figure]:
     """Measure every workload with reads on the leader and with reads on followers, and return the figures.
@@ -58,7 +61,8 @@ def figures_of(result: Result, nodes: int) -> Iterator[Figure]:
         return (cpu["client"] + cpu["leader"] + (nodes - 1) * cpu["follower"]) / sample["count"]
 
     title = next(title for operation, title in WORKLOADS.items() if operation.name == result.work)
-    columns = (("leader CPU", leader_seconds, LEADER_RATIO_MAX), ("total CPU", total_seconds, None))
+    ratio_max = OBSERVERS_RATIO_MAX if result.work == "observe" else LEADER_RATIO_MAX
+    columns = (("leader CPU", leader_seconds, ratio_max), ("total CPU", total_seconds, None))
     for name, samples in result.samples.items():
         for column, seconds, _ in columns:
             yield Figure(
