@@ -72,6 +72,8 @@ def shown(value: object) -> str:
 
 
 def in_units(size: int) -> str:
-    """Format a byte count in human-readable units, such as "1.5 GiB"."""
-    power = min(max(size.bit_length() - 1, 10) // 10, 4)
+    """Format a byte count in human-readable units, such as "40 B" or "1.5 GiB"."""
+    if size < 1024:
+        return f"{size:,} B"
+    power = min((size.bit_length() - 1) // 10, 4)
     return f"{size / 1024**power:,.1f} {' KMGT'[power]}iB"

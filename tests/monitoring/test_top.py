@@ -44,6 +44,16 @@ async def test_actors_top_finds_the_largest_actors_for_any_scan_step_size(
     assert all(0 < size - 1000 * sizes[address] < 3000 for address, size in largest)
 
 
+async def test_sizes_below_one_kibibyte_are_shown_in_bytes(cluster: Cluster) -> None:
+    system = await cluster.start(1, setup)
+    await system.ref("it/small", Scripted).ask(ADD)
+    await system.ref("it/large", Scripted).ask(store(0, 1))
+    sizes = dict(json.loads(await casty(system, "casty actors top --json"))["largest"])
+    *_, large, small = (await casty(system, "casty actors top")).splitlines()
+    assert large.split() == ["it/large", f"{sizes['it/large'] / 1024:.1f}", "KiB"]
+    assert small.split() == ["it/small", str(sizes["it/small"]), "B"]
+
+
 @pytest.mark.extended
 async def test_actors_top_ranks_busiest_actors_over_the_last_minute(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

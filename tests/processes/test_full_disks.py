@@ -84,7 +84,7 @@ def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
         late = asyncio.create_task(writer.retry_until_ok(op="put", key="late", value=bytes(300_000)))
         while True:
             report = (await casty_until(2, "status", *seeds)).out
-            if "n0, n1 and n2 have a full disk." in report and "It has 0.0 KiB free" in report:
+            if "n0, n1 and n2 have a full disk." in report and "It has 0 B free" in report:
                 break
             await asyncio.sleep(PAUSE_SECONDS)
         for disk in disks:
