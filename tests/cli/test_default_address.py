@@ -24,6 +24,21 @@ from tests.processes.nodes import ALONE, node
         ("status --cluster shop", True),
         ("status --restarted n1", True),
         ("actors delete cart/a", True),
+        ("actors set cart/a total 1", True),
+        ("actors migrate cart", True),
+        ("actors pause", True),
+        ("actors resume", True),
+        ("actors outbox --retry d1", True),
+        ("actors outbox --drop ''", True),
+        ("actors outbox --retry-all", True),
+        ("actors outbox --drop-all", True),
+        ("actors jobs --cancel j1", True),
+        ("actors jobs --retry d1", True),
+        ("actors jobs --drop d1", True),
+        ("actors jobs --retry-all shop:Charge", True),
+        ("actors jobs --drop-all shop:Charge", True),
+        ("actors leases --break report", True),
+        ("actors leases --break-singleton report", True),
         ("members remove n1", True),
     ],
 )
@@ -45,6 +60,9 @@ async def test_a_terminal_gets_the_development_cluster_and_is_told_so(
         monkeypatch.setattr("casty.cli.admin.run.DEV_PORTS", (int(n1.listen.rpartition(":")[2]),))
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
         assert await asyncio.to_thread(main, ["actors", "list"]) == 0
-    out, err = capsys.readouterr()
-    assert out == "No replicated actors are stored yet.\n"
-    assert "trying `casty dev`" in err
+        out, err = capsys.readouterr()
+        assert out == "No replicated actors are stored yet.\n"
+        assert "trying `casty dev`" in err
+        for action in ("top", "outbox", "jobs", "leases"):
+            assert await asyncio.to_thread(main, ["actors", action]) == 0
+            assert "trying `casty dev`" in capsys.readouterr().err

@@ -44,6 +44,24 @@ CHANGES: Final = {
     "cancel": Change("unfinished job", "was canceled; a running attempt may still succeed"),
 }
 
+_READ_ONLY_UNLESS: Final[Mapping[str, tuple[str, ...]]] = {
+    "list": (),
+    "show": (),
+    "top": (),
+    "outbox": ("retry", "drop", "retry_all", "drop_all"),
+    "jobs": ("cancel", "retry", "drop", "retry_all", "drop_all"),
+    "leases": ("lease", "break_singleton"),
+}
+"""The subcommands that only read by default, each with the options that make it change the cluster."""
+
+
+def is_read_only(arguments: argparse.Namespace) -> bool:
+    """Return whether a `casty actors` command leaves the cluster unchanged."""
+    options = _READ_ONLY_UNLESS.get(arguments.action)
+    if options is None:
+        return False
+    return all(getattr(arguments, option) in (None, False) for option in options)
+
 
 async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Run a `casty actors` subcommand and return its exit status.

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from casty.base import platform
 from casty.base.shell import shell_word
-from casty.cli.admin.actors import run_actors
+from casty.cli.admin.actors import is_read_only, run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members, transfer
@@ -80,7 +80,7 @@ def _may_try_dev_cluster(arguments: argparse.Namespace, settings: Settings) -> b
     if arguments.command == "status":
         only_looks = arguments.restarted is None and not arguments.address
     else:
-        only_looks = arguments.command == "actors" and arguments.action in ("list", "show")
+        only_looks = arguments.command == "actors" and is_read_only(arguments)
     # An empty address is most likely an unset shell variable.
     has_address = bool(settings.seeds) or arguments.seeds is not None or "CASTY_SEEDS" in os.environ
     means_other_cluster = settings.tls or settings.config or settings.cluster != Settings().cluster
