@@ -23,9 +23,10 @@ from conformance.case import Case, Layer
 from conformance.harness.process_reaper import ProcessReaper
 from conformance.levels import Level
 from conformance.outcome import Outcome, State
+from conformance.report.files import add_failure_to_junit
 from conformance.run_result import Run
 from conformance.settings import Settings
-from conformance.suite.plugin import CATALOGUE_MODULE, OUTCOME_SUFFIX, WORKER_SUFFIX, outcome_of
+from conformance.suite.plugin import CATALOGUE_MODULE, FAILED_STATES, OUTCOME_SUFFIX, WORKER_SUFFIX, outcome_of
 
 PACKAGES: Final = {"xdist": "pytest-xdist", "pytest_timeout": "pytest-timeout"}
 """The pytest plugins that must be installed: the package name of each, by module name."""
@@ -106,6 +107,9 @@ def run_cases(
         outcome = Outcome.from_dict(json.loads(file.read_text(encoding="utf-8")))
         run.outcomes.append(outcome)
         listener.show(outcome)
+        if junit is not None and outcome.state in FAILED_STATES:
+            case = next(case for case in cases if case.id == outcome.case)
+            add_failure_to_junit(junit, file.stem, case, outcome)
     if not (run.interrupted or run.is_stopped):
         run.trouble += [f"had to be killed after the run: {stray.command[:200]}" for stray in strays]
     run.seconds = time.monotonic() - began

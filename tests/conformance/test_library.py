@@ -229,6 +229,11 @@ def test_run_that_is_interrupted_while_shrinking_reports_the_failure(workers: st
     assert "shrinking was interrupted" in output
     assert "interrupted, but toy does not conform: FAIL B-01" in output
     assert json.loads((tmp_path / "results.json").read_text())["summary"] == {"FAIL": 1}
+    junit = ET.parse(tmp_path / "junit.xml").getroot()[0]
+    assert (junit.get("tests"), junit.get("failures")) == ("1", "1")
+    [reported] = junit.iter("testcase")
+    assert reported.get("name") == "B-01"
+    assert "shrinking was interrupted" in reported.findtext("failure", "")
     with closing(Search(toy("forgets-vote"), tmp_path)) as trial_runner:
         failure = trial_runner.replay(Plan.from_json((saved / "plan.json").read_text()))
     assert broken_property(failure) == properties.PERSISTENCE
