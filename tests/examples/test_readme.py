@@ -33,13 +33,23 @@ runpy.run_path("bank.py", {"print": print_and_crash}, "__main__")
 
 
 def test_every_program_is_tested() -> None:
-    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "durable", "cluster"]
+    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "raft", "durable", "cluster"]
 
 
 async def test_local_actor_prints_its_greeting(tmp_path: Path) -> None:
-    code, output = PROGRAMS["local"]
-    (tmp_path / "hello.py").write_text(code)
-    assert await output_of("python hello.py", tmp_path) == output.strip()
+    (tmp_path / "hello.py").write_text(PROGRAMS["local"][0])
+    assert await output_of("python hello.py", tmp_path) == "Hello, world!"
+
+
+@pytest.mark.slow
+async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp_path: Path) -> None:
+    (tmp_path / "hello.py").write_text(PROGRAMS["local"][0])
+    (tmp_path / "nodes.py").write_text(PROGRAMS["raft"][0])
+    (quoted,) = re.findall(r"`n2 (applied [^`]+)`", README)
+    applied = [f"{node} {quoted}" for node in ("n1", "n2", "n3")]
+    for runs in (1, 2):
+        output = await output_of("python nodes.py", tmp_path)
+        assert sorted(output.splitlines()) == sorted(["Hello, cluster!", *applied * runs])
 
 
 async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:

@@ -26,8 +26,9 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     programs = blocks(README)
     wrong = "greeter.send(42)"
     assert f"`{wrong}`" in README
-    readme = tmp_path / "readme.py"
+    readme = tmp_path / "hello.py"
     readme.write_text(programs["local"][0].replace('greeter.send("world")', wrong))
+    (tmp_path / "nodes.py").write_text(programs["raft"][0])
     (tmp_path / "bank.py").write_text(programs["durable"][0])
     (tmp_path / "client.py").write_text(programs["cluster"][0])
     # Concurrent runs must not share a cache, and errors outside the programs are irrelevant here.
@@ -35,7 +36,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     found, *_, total = _check(*mypy, str(PROGRAMS), *map(str, tmp_path.glob("*.py"))).splitlines()
     assert found.startswith(f"{readme}:")
     assert '"send"' in found and '"int"' in found
-    assert total == "Found 1 error in 1 file (checked 7 source files)"
+    assert total == "Found 1 error in 1 file (checked 8 source files)"
 
 
 @pytest.mark.slow
