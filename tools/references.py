@@ -11,8 +11,6 @@ from pathlib import Path
 
 import casty.cli.arguments
 import casty.errors
-import conformance.cli
-import wire_dump.arguments
 from casty import ActorSystem, CastyError, DistributedActorSystem, connect
 from casty.cli.console import complain, program
 from casty.cli.node.settings import SETTINGS
@@ -21,14 +19,6 @@ from casty.monitoring.metrics import METRICS
 
 FOLDER = Path(__file__).resolve().parent.parent / "casty" / "docs" / "reference"
 NOTE = "<!-- Written by tools/references.py. Change the code, not this page. -->"
-
-# Groups of options that many commands accept. Each consists of what the two named commands have in common.
-SHARED_OPTIONS = {
-    "Connection options": ("casty status", "casty erase"),
-    "Case selection options": ("conformance run", "conformance list"),
-    "Input options": ("wire-dump stats", "wire-dump graph"),
-    "Display options": ("wire-dump decode", "wire-dump live"),
-}
 
 type Row = tuple[str, str]  # An argument's spelling and its help text.
 type Groups = Mapping[str, Sequence[Row]]  # Groups of options, by the Markdown link to their table.
@@ -212,23 +202,21 @@ def _command(
 
 
 def commands() -> Iterator[str]:
-    programs = [module._parser() for module in (casty.cli.arguments, conformance.cli, wire_dump.arguments)]
-    parsers = {
-        f"{each.prog} {name}": parser for each in programs for name, (parser, _) in _commands(each).items()
+    parser = casty.cli.arguments._parser()
+    parsers = {name: subparser for name, (subparser, _) in _commands(parser).items()}
+    settings = [each for each in _arguments(parsers["node"]) if each.dest in SETTINGS]
+    connection_options = _common_rows([parsers["status"], parsers["erase"]])
+    groups = {
+        "[node settings](options.md#casty-node)": [(_spelling(each), _help(each)) for each in settings],
+        "[connection options](#connection-options)": connection_options,
     }
-    settings = [each for each in _arguments(parsers["casty node"]) if each.dest in SETTINGS]
-    groups = {"[node settings](options.md#casty-node)": [(_spelling(each), _help(each)) for each in settings]}
     yield "# Commands\n"
-    yield "This page collects each command's `--help` text. A value in parentheses after a description is the"
-    yield "default. `wire-dump` is installed as `casty-wire-dump`.\n"
-    yield "## Shared options"
-    for title, examples in SHARED_OPTIONS.items():
-        rows = _common_rows([parsers[name] for name in examples])
-        groups[f"[{title.lower()}](#{title.lower().replace(' ', '-')})"] = rows
-        yield f"\n### {title}\n"
-        yield from table(("argument", "meaning"), rows)
-    for parser in programs:
-        yield from _command(parser.prog, parser, "", groups)
+    yield "This page collects the `--help` text of `casty`. A value in parentheses after a description is the"
+    yield "default. [`conformance`](../../../conformance/README.md) and"
+    yield "[`casty-wire-dump`](../../../tools/wire_dump/README.md) have their own pages.\n"
+    yield "## Connection options\n"
+    yield from table(("argument", "meaning"), connection_options)
+    yield from _command(parser.prog, parser, "", groups)
 
 
 PAGES = (metrics, options, errors, commands)
