@@ -18,8 +18,7 @@ ROWS = 82
 _HEAD = """\
 # Pitfalls
 
-Mistakes that other Raft implementations made. Each was found in their code, issues or post-mortems. The table
-says what a mistake breaks, which rules forbid it, and how we know that this implementation does not make it.
+Mistakes that other Raft implementations made. Each was found in their code, issues or post-mortems.
 The last column lists the files in `tests/` that test for the mistake. *prevented* names the structure of the
 code that makes the mistake impossible.
 
