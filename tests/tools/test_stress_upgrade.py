@@ -48,6 +48,11 @@ def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> N
     assert revisions.refusal(version, Version(0, 10, 1)) is None
 
 
+def test_0_6_and_1_0_are_adjacent() -> None:
+    assert revisions.refusal(Version(0, 6, 2), Version(1, 0, 0)) is None
+    assert revisions.refusal(Version(1, 0, 1), Version(0, 6, 0)) is None
+
+
 @pytest.mark.parametrize(
     ("version", "checkout", "reason"),
     [
@@ -55,6 +60,8 @@ def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> N
         (Version(0, 6, 0, is_release=False, suffix="rc1"), Version(0, 6, 0), "from 0.6.0 on"),
         (Version(0, 6, 9), Version(0, 8, 0), "adjacent minor version"),
         (Version(0, 8, 0), Version(0, 6, 0), "adjacent minor version"),
+        (Version(0, 6, 0), Version(1, 1, 0), "adjacent minor version"),
+        (Version(0, 6, 0), Version(2, 0, 0), "adjacent minor version"),
         (Version(0, 6, 0), Version(1, 6, 0), "adjacent minor version"),
     ],
     ids=str,

@@ -35,6 +35,9 @@ class Version:
 
 FIRST_COVERED: Final = Version(0, 6, 0)
 
+ADJACENT_ACROSS_MAJORS: Final = {((0, 6), (1, 0))}
+"""The last minor version of each major version, paired with its successor."""
+
 
 @dataclass(frozen=True)
 class Revision:
@@ -48,7 +51,7 @@ def refusal(version: Version, checkout: Version) -> str | None:
     """Return why the policy does not let two versions share a cluster, or None if it does."""
     if min(version, checkout) < FIRST_COVERED:
         return f"rolling upgrades are supported only from {FIRST_COVERED} on"
-    if version.major != checkout.major or abs(version.minor - checkout.minor) > 1:
+    if not _is_same_or_adjacent(version, checkout):
         return f"only the same or an adjacent minor version can share a cluster with the checkout's {checkout}"
     return None
 
@@ -104,6 +107,13 @@ def export(repository: Path, revision: Revision, tree: Path) -> None:
 def changed_modules(first: Path, second: Path) -> set[Path]:
     """Return the library modules that differ between two trees, or exist in only one."""
     return {path for path, _ in _modules(first) ^ _modules(second)}
+
+
+def _is_same_or_adjacent(first: Version, second: Version) -> bool:
+    old, new = sorted([first, second])
+    if old.major == new.major:
+        return new.minor - old.minor <= 1
+    return ((old.major, old.minor), (new.major, new.minor)) in ADJACENT_ACROSS_MAJORS
 
 
 def _modules(tree: Path) -> set[tuple[Path, bytes]]:
