@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from stress.nodes import CheckError, Nodes
 from stress.transfers.accounts import Statement
-from stress.upgrade import process
+from stress.upgrade import access, process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import Processes
@@ -20,6 +20,14 @@ from stress.upgrade.processes import Processes
 MEMBERS: Final = ("n1", "n2", "n3")
 HOST: Final = "host"
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
+
+EXPECTED_ACCESS: Final = {
+    "limited-by-old": access.LIMITED,
+    "renewed-by-new": access.LIMITED,
+    "revoked-by-old": access.REVOKED,
+    "revoked-by-new": access.REVOKED,
+}
+"""What every member must let the holder of each of these certificates do."""
 
 PROGRESS: Final = 5
 """The number of transfers and of jobs that each client must complete to show progress."""
@@ -32,7 +40,7 @@ HALLS: Final = 3
 
 
 class Cluster(Processes):
-    """Three members with an archive, a non-member host of distributed actors, and two clients.
+    """Three members with an archive, a non-member host of distributed actors, and two clients, all with TLS.
 
     Args:
         nodes: The manager of the child processes and their files.
@@ -52,6 +60,7 @@ class Cluster(Processes):
     async def form(self) -> None:
         """Start all members on the old version, and a client on each version."""
         self._archive.mkdir()
+        await self._issue_certificates()
         for name in MEMBERS:
             await self._start_member(name, "old")
         for name in MEMBERS:
@@ -64,7 +73,7 @@ class Cluster(Processes):
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(
-                name, version, "client", files=files, first_number=index * 1_000_000, **self._contact()
+                name, version, "client", files=files, first_number=index * 1_000_000, **self._contact(name)
             )
         await self._wait_until_accounts_exist()
         await self._check_index(MEMBERS[0])
@@ -115,6 +124,7 @@ class Cluster(Processes):
         await self._check_unique_index(leader)
         await self._check_features(MEMBERS)
         await self._check_archive(leader, segment_count)
+        await self._check_certificates(leader)
 
     async def finish(self) -> None:
         """Stop the traffic, audit the last transfers, and shut down every process."""
@@ -134,6 +144,7 @@ class Cluster(Processes):
         self._check_one_chain()
         name = f"restored-{version}"
         directory = str(self._nodes.folder / name)
+        await self._certificates(version, "issue", "--member", name)
         await self._backup(version, "verify", str(self._archive))
         await self._casty(version, "restore", str(self._archive), directory, "--node-id", name)
         await self._start(name, version, "member", **self._member_settings(name, version))
@@ -147,12 +158,22 @@ class Cluster(Processes):
     def _signature(self, name: str) -> str:
         return f"{name} ({self.versions[name]})"
 
+    async def _issue_certificates(self) -> None:
+        """Issue every certificate with the old version, then renew two and revoke one with the new version."""
+        unlimited = ["--member", *MEMBERS, HOST, "--worker", *CLIENTS]
+        await self._certificates("old", "issue", *unlimited)
+        await self._certificates("old", "issue", "--client", *EXPECTED_ACCESS, "--only", *access.LISTED_TYPES)
+        await self._certificates("old", "revoke", "revoked-by-old")
+        # The new version must keep both the limits, which are not repeated here, and the earlier revocation.
+        await self._certificates("new", "issue", "--member", MEMBERS[0], "--client", "renewed-by-new")
+        await self._certificates("new", "revoke", "revoked-by-new")
+
     async def _start_member(self, name: str, version: str) -> None:
         settings = self._member_settings(name, version)
         await self._start(name, version, "member", archive=str(self._archive), **settings)
 
     async def _start_host(self, version: str) -> None:
-        await self._start(HOST, version, "host", node_id=HOST, **self._contact())
+        await self._start(HOST, version, "host", node_id=HOST, **self._contact(HOST))
 
     async def _start_host_and_duplicates(self) -> None:
         """Start the host on the old version, and have the clients try to store duplicates."""
@@ -165,14 +186,15 @@ class Cluster(Processes):
             "signature": f"{name} ({version})",
             "node_id": name,
             "persistence_dir": str(self._nodes.folder / name),
-            **self._contact(without=name),
+            **self._contact(name),
         }
 
-    def _contact(self, without: str | None = None) -> dict[str, object]:
-        """Return the options with which a process finds the cluster."""
-        return {"cluster": self._nodes.folder.name, "seeds": self._seeds(without)}
+    def _contact(self, name: str) -> dict[str, object]:
+        """Return the options with which a process finds the cluster, and authenticates as `name`."""
+        tls = [str(self._tls_directory / file) for file in (f"{name}.pem", f"{name}.key", "ca.pem")]
+        return {"cluster": self._nodes.folder.name, "seeds": self._seeds(without=name), "tls": tls}
 
-    def _seeds(self, without: str | None = None) -> list[str]:
+    def _seeds(self, without: str) -> list[str]:
         running = self._nodes.running
         return [running[name].listen for name in MEMBERS if name in running and name != without]
 
@@ -222,6 +244,31 @@ class Cluster(Processes):
         chains = sorted(backup.parent.name for backup in self._archive.glob("*/backup.casty.gz"))
         if len(chains) != 1:
             raise CheckError(f"both versions should write to one chain, but the archive has {chains}")
+
+    async def _check_certificates(self, leader: str) -> None:
+        """Check that every member enforces limits and revocations on clients of both versions.
+
+        Clients call the leader, so the members lead in turn. `leader` comes last, and keeps the leadership.
+        """
+        followers = [name for name in MEMBERS if name != leader]
+        for member in (*followers, leader):
+            await self._call(member, "lead")
+            for client, certificate in itertools.product(CLIENTS, EXPECTED_ACCESS):
+                await self._check_access(member, client, certificate)
+
+    async def _check_access(self, member: str, client: str, certificate: str) -> None:
+        options = self._contact(certificate) | {"seeds": [self._nodes.running[member].listen]}
+        expected = EXPECTED_ACCESS[certificate]
+        async for _ in self._polls(lambda: f"{member} does not keep the leadership"):
+            found = await self._call(client, "probe", member, options)
+            if found == expected:
+                return
+            if found is not None:
+                raise CheckError(
+                    f"on {self._signature(member)}, {client} with the certificate {certificate} {found}; "
+                    f"expected: {expected}"
+                )
+            await self._call(member, "lead")
 
     async def _check_halls(self) -> None:
         """Check that the members, the host and both clients reach the host's actors."""

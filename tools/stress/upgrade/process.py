@@ -25,12 +25,12 @@ from typing import Any, Final
 
 from child import read_line
 
-from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
+from casty import TLS, Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
 from casty.cluster.system import parts_of
 from casty.wire import store_formats
 from stress.nodes import EXPECTED, POLL_SECONDS, CheckError, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
-from stress.upgrade import features
+from stress.upgrade import access, features
 from stress.upgrade.cards import CARDS, Card, UniqueCard, is_taken
 
 ACCOUNTS: Final = 20
@@ -210,6 +210,10 @@ class Customer(Process):
         """Keep trying to reuse a card's number, and exit with an error if that ever succeeds."""
         self._lanes.append(asyncio.create_task(self._try_duplicates()))
 
+    async def probe(self, member: str, options: dict[str, Any]) -> str | None:
+        """Run `access.probe` with a separate client."""
+        return await access.probe(member, **decode_options(options))
+
     async def finish(self) -> None:
         """Stop making transfers, and wait for those in flight. The worker keeps running."""
         self._is_stopping = True
@@ -250,6 +254,13 @@ def exit_on_error() -> Iterator[None]:
     except Exception:
         traceback.print_exc()
         os._exit(1)
+
+
+def decode_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Return options that arrived as JSON, with a `TLS` object in place of the three paths in `tls`."""
+    if "tls" not in options:
+        return options
+    return options | {"tls": TLS(*options["tls"])}
 
 
 def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
@@ -301,6 +312,7 @@ async def run_client(files: str, first_number: int, **options: Any) -> None:
 def main() -> None:
     logging.basicConfig(level="INFO", format="%(created).3f %(levelname)s %(message)s")
     role, settings = json.loads(sys.argv[1])
+    settings = decode_options(settings)
     match role:
         case "member":
             asyncio.run(run_member(**settings))

@@ -51,6 +51,7 @@ class Processes:
         """Whether each process is "old" or "new"."""
         self._nodes = nodes
         self._trees = trees
+        self._tls_directory = nodes.folder / "tls"
 
     async def _start(self, name: str, version: str, role: str, **settings: object) -> None:
         await self._launch(name, version, role, settings)
@@ -108,12 +109,24 @@ class Processes:
 
     async def _backup(self, version: str, verb: str, *arguments: str) -> None:
         """Run `casty backup create` or `casty backup verify` in a version's own syntax."""
-        # Revisions between two releases share a version number, so look for the module that came with verbs.
-        if (self._trees[version] / "casty/cli/old_forms.py").exists():
+        if self._has_verbs(version):
             words = [verb]
         else:
             words = [] if verb == "create" else [f"--{verb}"]
         await self._casty(version, "backup", *words, *arguments)
+
+    async def _certificates(self, version: str, verb: str, *arguments: str) -> None:
+        """Run `casty certificates issue` or `casty certificates revoke` in a version's own syntax."""
+        directory = str(self._tls_directory)
+        if self._has_verbs(version):
+            words = [verb, directory]
+        else:
+            words = [directory] if verb == "issue" else [directory, f"--{verb}"]
+        await self._casty(version, "certificates", *words, *arguments)
+
+    def _has_verbs(self, version: str) -> bool:
+        # Revisions between two releases share a version number, so look for the module that came with verbs.
+        return (self._trees[version] / "casty/cli/old_forms.py").exists()
 
     async def _casty(self, version: str, *arguments: str) -> None:
         """Run a version's `casty` command. Raise CommandError if it fails."""

@@ -14,6 +14,9 @@ That host runs each version
 beside members of the other. At the end, both versions verify and restore the archive. Then an embedded node is
 upgraded and rolled back, and the new version restores a backup of the old one.
 
+The cluster uses mutual TLS. The old version issues the certificates, the new one renews some, and each revokes
+one.
+
 The test fails if, in any phase,
 
 - a client or worker makes no progress, or a call fails with an error that a restart does not explain;
@@ -24,6 +27,7 @@ The test fails if, in any phase,
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
 - two processes reach different instances of a distributed actor;
 - a leader does not extend the archive's first chain, or the restored data differs from the cluster's;
+- a member accepts a revoked certificate, or lets a limited one do more or less than it lists;
 - a process imports any module of Casty from the wrong tree.
 
 A run takes about three minutes.
