@@ -59,6 +59,8 @@ class LeaderPolicy:
         """The start times of this member's recent leadership transfers."""
         self._transfer: asyncio.Future[Outcome] | None = None
         self._unready_ticks = 0
+        self._counted_term = 0
+        """The term in which `_unready_ticks` were counted."""
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
@@ -66,8 +68,11 @@ class LeaderPolicy:
         health = self._health
         mine = health.condition
         raft = self._loop.raft
-        # A new server's empty log has its term, 0, although nothing is committed.
-        has_committed = raft is not None and 0 < raft.term == raft.log.term_at(raft.commit_index)
+        if raft is not None and raft.term != self._counted_term:
+            # Ticks from before this member's election, such as the one at its start, do not count.
+            self._counted_term = raft.term
+            self._unready_ticks = 0
+        has_committed = raft is not None and raft.term == raft.log.term_at(raft.commit_index)
         if (mine.is_replaying or mine.is_unready) and has_committed:
             self._unready_ticks += 1
         else:
