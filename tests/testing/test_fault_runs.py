@@ -168,10 +168,20 @@ BUGS: list[tuple[str, object, Operation, str]] = [
     ("replicated.client.refs.AskTimeoutError", NotExecutedError, use_all, "a refused call has no effect"),
     ("replicated.client.session.SessionClient.settle", do_nothing, use_all, "a query follows the earlier"),
     ("replicated.server.reads.Reads.barrier", do_nothing, add_and_query, "a read is not stale: a query"),
-    ("log.calls.read_barriers.ReadBarriers._read_index", first_index, add, "a read is not stale: a barrier"),
-    ("log.calls.read_barriers.ReadBarriers._read_index", first_index, append, "a read is not stale: a barrier"),
-    ("log.proposals.Proposals.propose", propose_twice, append, "a call takes effect once"),
-    ("log.proposals.CommitUncertainError", NotExecutedError, append, "a refused call has no effect"),
+    (
+        "raft_host.calls.read_barriers.ReadBarriers._read_index",
+        first_index,
+        add,
+        "a read is not stale: a barrier",
+    ),
+    (
+        "raft_host.calls.read_barriers.ReadBarriers._read_index",
+        first_index,
+        append,
+        "a read is not stale: a barrier",
+    ),
+    ("raft_host.proposals.Proposals.propose", propose_twice, append, "a call takes effect once"),
+    ("raft_host.proposals.CommitUncertainError", NotExecutedError, append, "a refused call has no effect"),
 ]
 
 
