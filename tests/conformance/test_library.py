@@ -263,7 +263,7 @@ def test_failure_is_shrunk_drawn_and_replayed(tmp_path: Path) -> None:
     }
     assert [name for name, verdict in verdicts.items() if verdict == "FAIL"] == ["persistence"]
     assert re.search(r"^FAIL B-01 .*\n( +\d.*\n)?  wanted persistence: .*\n  got  ", ended.out, re.MULTILINE)
-    assert re.search(r"log matching +held (for|until)", ended.out)
+    assert re.search(r"log matching +partial .*not shown to hold", ended.out)
 
     saved = out / "cases" / "B-01"
     assert len(Plan.from_json((saved / "plan.json").read_text()).steps) <= 4
