@@ -42,7 +42,12 @@ def o_dsync(path: Path, data: bytes) -> None:
 
 def rwf_dsync(path: Path, data: bytes) -> None:
     with _opened(path, len(data)) as descriptor:
-        os.pwritev(descriptor, [data], 0, os.RWF_DSYNC)
+        # A Python that was built against an old C library, as conda-forge's is, has no flags for `os.pwritev`.
+        dsync_flag = 2
+        buffer = ctypes.create_string_buffer(data)
+        vector = (ctypes.c_size_t * 2)(ctypes.addressof(buffer), len(data))
+        written = ctypes.CDLL(None).pwritev2(descriptor, vector, 1, ctypes.c_long(0), dsync_flag)
+        assert written == len(data)
 
 
 def msync(path: Path, data: bytes) -> None:
