@@ -1,7 +1,7 @@
 """Implements `send` and `ask` between nodes, and refs to remote actors.
 
-Messages from one sender are sent in order, at most once (spec MSG-2). An ask fails as soon as its connection is
-lost, without waiting for its timeout.
+Messages from one sender are sent in order (spec MSG-2), and at most once (MSG-9). An ask fails as soon as its
+connection is lost, without waiting for its timeout.
 """
 
 from __future__ import annotations

@@ -77,9 +77,9 @@ class TypeRegistry:
         self._plain_codecs: dict[str, DataclassCodec | EnumCodec] = {}
         """The restricted codecs of the classes that were accepted only because they are plain, by wire name."""
         self._chosen_by_peers: set[type] = set()
-        """The classes whose instances those codecs have produced. Sending one grants no trust."""
+        """The classes that `_plain_codecs` have decoded. Sending one does not make its package trusted."""
         self._passed_on: set[str] = set()
-        """The wire names of those that this node has encoded, and may have to read back from the store."""
+        """The wire names of the `_chosen_by_peers` that this node has encoded, and so may have stored."""
         self._admitted: dict[str, type] = {}
         """Types that are registered or used in a spawned actor's messages, by all their names."""
         self._common: set[type] = set()
@@ -99,7 +99,7 @@ class TypeRegistry:
         self._in_main: dict[str, tuple[Namespace, str]] = {}
         """The admitted classes that a notebook may redefine: wire name -> (module namespace, qualname)."""
         self._redefined: dict[type, DataclassCodec | EnumCodec] = {}
-        """The codecs of their later definitions."""
+        """The codecs of the classes that have replaced those in `_in_main`."""
         self._admitted_actors: WeakKeyDictionary[Any, ModuleSnapshot] = WeakKeyDictionary()
         """The actor classes whose message types need not be admitted again while their snapshot is current."""
         self._observers: list[Callable[[], None]] = []

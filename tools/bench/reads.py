@@ -31,7 +31,7 @@ LEADER_RATIO_MAX: Final = 0.3
 """The target for the leader's CPU time with reads on followers, as a multiple of that with reads on it."""
 
 OBSERVERS_RATIO_MAX: Final = 0.35
-"""The target for that ratio with observers, for whom the leader must still commit each change."""
+"""The counterpart of `LEADER_RATIO_MAX` for observers. It is higher because the leader commits each change."""
 
 
 async def measure(options: Options, rounds: int, complain: Callable[[str], None]) -> list[Figure]:

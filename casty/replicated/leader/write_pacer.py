@@ -13,11 +13,13 @@ from typing import Final
 from casty.replicated.store.state_machine import FlushProgress
 
 INITIAL_SHARE: Final = 0.6
-"""What the leader may fill until a snapshot makes progress. This also applies before the snapshot starts,
-because a burst of writes would otherwise outrun it."""
+"""The fraction of the memory that writes may use until a snapshot makes progress.
+
+This limit also applies before the snapshot starts, because a burst of writes would otherwise outrun it.
+"""
 
 PACED_SHARE: Final = 1 - INITIAL_SHARE
-"""What becomes available in the course of a snapshot."""
+"""The fraction of the memory that gradually becomes available to writes as a snapshot progresses."""
 
 
 class WritePacer:

@@ -68,7 +68,7 @@ class StoreMemory:
         return data.size >= fraction * changes_limit(data, self.limit)
 
     def used_share(self, data: OrderedMap) -> float:
-        """Return the fraction of their room that the keys and values in memory take."""
+        """Return the size of the keys and values in memory, as a fraction of the limit on that size."""
         return data.size / changes_limit(data, self.limit)
 
     def data_limit(self) -> int | None:

@@ -57,7 +57,10 @@ STEP_LEAVES: Final = 64
 """The number of leaves of the old map that are freed at a time after a move."""
 
 MOVE_WEIGHT: Final = 0.2
-"""The part of a snapshot's progress that stands for the move, which takes long if many keys have changed."""
+"""The fraction of a snapshot's progress that is assigned to moving the store to the new file.
+
+That step takes long if many keys changed while the snapshot was being written.
+"""
 
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 30.0
@@ -74,7 +77,7 @@ class _Flush:
         self.ranges: list[tuple[bytes, bytes]] = []
         self.keys: dict[bytes, None] = {}
         self.moved = 0.0
-        """The fraction of the noted changes that have been copied to the new map."""
+        """The fraction of the recorded changes that have been copied to the new map."""
 
     @property
     def backlog(self) -> int:

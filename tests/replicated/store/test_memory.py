@@ -106,7 +106,7 @@ async def test_a_slow_snapshot_delays_writes(
 async def test_an_import_does_not_stop_other_writes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
-    """[ACTOR-91] A snapshot takes at least 8 seconds, but no small write waits for 2."""
+    """[ACTOR-91] A snapshot takes at least 8 seconds, but each small write takes less than 2 seconds."""
     limit = 3 * LIMIT
     saves = Saves(monkeypatch)
     system = await cluster.start(3, setup, max_store_size=limit)
@@ -152,7 +152,7 @@ async def test_an_import_does_not_stop_other_writes(
 
 @pytest.mark.parametrize("freed_share", [0.1, 0.5])
 def test_new_leader_spreads_its_remaining_memory_over_the_snapshot(freed_share: float) -> None:
-    """[ACTOR-91] A member that used more than a leader may does not stop writes when it is elected."""
+    """[ACTOR-91] A new leader accepts writes even if, as a follower, it used more memory than pacing allows."""
     pacer = WritePacer(0.9, FlushProgress(freed_share, done=0.2))
     shares = [pacer.allowed_share(FlushProgress(freed_share, done)) for done in (0.2, 0.6, 1.0)]
     assert shares == pytest.approx([0.9, 0.95, 1.0])

@@ -52,7 +52,7 @@ class Generator:
         self._now = START
 
     def population(self) -> Population:
-        """Return the initial rows (clause 4.3.3)."""
+        """Generate the rows that a database holds before the first transaction (TPC-C clause 4.3.3)."""
         items = range(1, self.item_count + 1)
         numbers = range(1, self.district_size + 1)
         rows = Population(

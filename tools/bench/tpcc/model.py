@@ -104,7 +104,7 @@ class OrderData:
 
 @dataclass(frozen=True)
 class Population:
-    """The initial rows (clause 4.3.3)."""
+    """The rows that a database holds before the first transaction (TPC-C clause 4.3.3)."""
 
     warehouse: Site
     districts: dict[int, Site]

@@ -30,7 +30,7 @@ The test fails if, in any phase,
 - a member accepts a revoked certificate, or lets a limited one do more or less than it lists;
 - a process imports any module of Casty from the wrong tree.
 
-A run takes about three minutes.
+A run takes about five minutes.
 """
 
 from __future__ import annotations
