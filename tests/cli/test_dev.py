@@ -6,6 +6,7 @@ import asyncio
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Generator, Iterator
@@ -116,6 +117,18 @@ def test_a_wrong_application_is_explained(
 def test_wrong_arguments_of_dev_start_nothing(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["dev", *words]) == 64
     assert capsys.readouterr().err.startswith("casty dev: ")
+
+
+@pytest.mark.parametrize("flag", ["--port", "--http"])
+def test_dev_starts_no_node_if_the_last_node_cannot_have_its_port(
+    flag: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        first_port = other_program.getsockname()[1] - 2
+        assert main(["dev", "shop:setup", "--port=0", "--http=0", f"{flag}={first_port}"]) == 1
+    output = capsys.readouterr()
+    assert "is already in use" in output.err
+    assert output.out == ""
 
 
 @pytest.fixture

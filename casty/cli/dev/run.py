@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import errno
 import os
 import re
 import shlex
 import shutil
 import signal
+import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
@@ -91,6 +93,8 @@ def run_dev(arguments: argparse.Namespace) -> int:
         elif arguments.reload:
             kind = _ReloadingRun
         try:
+            _check_ports_are_free(arguments.port, arguments.nodes)
+            _check_ports_are_free(arguments.http, arguments.nodes)
             run = kind(arguments, given or folder)
         except (SetupError, ValueError, OSError) as error:
             _report(error)
@@ -121,6 +125,25 @@ def _check_layout(directory: Path) -> None:
             "subdirectory per node; to work on an embedded application's data, stop the application, copy "
             "its directory to DIR/n1, and pass --nodes 1 --persistence-dir DIR"
         )
+
+
+def _check_ports_are_free(first: int, count: int) -> None:
+    """Raise OSError if any of `count` consecutive ports is in use. If `first` is 0, the nodes pick free ports.
+
+    Without this check, a node whose own port is free would dial the nodes of another `casty dev` as its seeds.
+    """
+    if first == 0:
+        return
+    for port in range(first, first + count):
+        try:
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            raise OSError(
+                f"port {port} is already in use, perhaps by another `casty dev`; "
+                "stop that program, or pick free ports with `--port 0 --http 0`"
+            ) from None
 
 
 def _report(error: BaseException) -> None:
