@@ -77,7 +77,10 @@ class TypeRegistry:
         self._plain_codecs: dict[str, DataclassCodec | EnumCodec] = {}
         """The restricted codecs of the classes that were accepted only because they are plain, by wire name."""
         self._chosen_by_peers: set[type] = set()
-        """The classes that `_plain_codecs` have decoded. Sending one does not make its package trusted."""
+        """The classes that a peer can instantiate through `_plain_codecs`, including those of field defaults.
+
+        Sending one does not make its package trusted.
+        """
         self._passed_on: set[str] = set()
         """The wire names of the `_chosen_by_peers` that this node has encoded, and so may have stored."""
         self._admitted: dict[str, type] = {}

@@ -13,13 +13,13 @@ from typing import Final
 from casty.replicated.store.state_machine import FlushProgress
 
 INITIAL_SHARE: Final = 0.6
-"""The fraction of the memory that writes may use until a snapshot makes progress.
+"""The fraction of the store's memory for changes that writes may use until a snapshot makes progress.
 
 This limit also applies before the snapshot starts, because a burst of writes would otherwise outrun it.
 """
 
 PACED_SHARE: Final = 1 - INITIAL_SHARE
-"""The fraction of the memory that gradually becomes available to writes as a snapshot progresses."""
+"""The fraction of the store's memory for changes that becomes available as a snapshot progresses."""
 
 
 class WritePacer:
