@@ -23,8 +23,9 @@ from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.serialization.packing import is_array, pack, unpack
-from casty.serialization.registry import TypeRegistry, is_local, qualname_in, wire_name
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import Groups, Relocations, find_candidates
+from casty.serialization.wire_names import is_local, qualname_in, wire_name
 from casty.wire.messages import Peers
 
 REPORT_BYTES_MAX: Final = 32 << 10

@@ -15,7 +15,8 @@ from casty.errors import DuplicateError, UnknownTypeError
 from casty.serialization.application_errors import error_classes
 from casty.serialization.dataclass_codec import listed
 from casty.serialization.packing import is_array
-from casty.serialization.registry import TypeRegistry, is_loaded, qualname_in
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.wire_names import is_loaded, qualname_in
 
 type Groups = Iterable[Collection[str]]
 """Groups of wire names that shared a qualified name within one application version."""

@@ -13,8 +13,9 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.serialization.registry import CommonTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ActorTypes
 from tests.wire.nodes import value_codec
 
 
@@ -26,7 +27,7 @@ def member(*hints: object) -> tuple[TypeRegistry, ValueCodec]:
     """Return the type registry and command codec of a member that accepts commands of the types `hints`."""
     registry = TypeRegistry()
     registry.admit_commands(apply, *hints)
-    return registry, ValueCodec(CommonTypes(registry), CodecMode.COMMAND)
+    return registry, ValueCodec(ActorTypes(registry), CodecMode.COMMAND)
 
 
 class Clock:

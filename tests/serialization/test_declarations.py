@@ -15,8 +15,9 @@ from pydantic import BaseModel, PositiveInt
 
 from casty import Job, Request, SerializationError, UnknownTypeError
 from casty.serialization.packing import extension, pack, record_of_packed
-from casty.serialization.registry import DeclaredTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ClientTypes
 
 SECRET = "hunter2"
 
@@ -65,7 +66,7 @@ def decode_from_client(declaration: object, value: object) -> object:
     types = TypeRegistry()
     types.trust(Credentials)
     types.admit(declaration)
-    return ValueCodec(DeclaredTypes(types)).decode(ValueCodec(TypeRegistry()).encode(value))
+    return ValueCodec(ClientTypes(types)).decode(ValueCodec(TypeRegistry()).encode(value))
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,9 @@ import pytest
 import casty
 from casty.base import _protocol as p
 from casty.serialization.packing import is_array, is_map
-from casty.serialization.registry import CommonTypes, DeclaredTypes, MemberTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ActorTypes, ClientTypes, MemberTypes
 from casty.testing import Cluster
 from tests.cluster.harness import pair
 from tests.support.peers import frame, peer_of
@@ -221,7 +222,7 @@ def test_echoing_a_value_grants_no_trust(library: ModuleType) -> None:
         with pytest.raises(casty.UnknownTypeError):
             codec.decode(record("library:Task"))
         with pytest.raises(casty.UnknownTypeError, match="not accepted from clients"):
-            ValueCodec(DeclaredTypes(types)).decode(data)
+            ValueCodec(ClientTypes(types)).decode(data)
     assert library.ran == []
 
 
@@ -229,7 +230,7 @@ def test_clients_commands_and_trusted_modules_keep_their_rules(library: ModuleTy
     """[VALUE-2] [CLIENT-7] Accepting a class from a member does not admit it anywhere else."""
     types = TypeRegistry()
     assert ValueCodec(MemberTypes(types)).decode(record("library:Point")) == library.Point()
-    for view in DeclaredTypes(types), CommonTypes(types), MemberTypes(TypeRegistry(["shop"])):
+    for view in ClientTypes(types), ActorTypes(types), MemberTypes(TypeRegistry(["shop"])):
         with pytest.raises(casty.UnknownTypeError):
             ValueCodec(view).decode(record("library:Point"))
 

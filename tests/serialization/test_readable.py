@@ -28,8 +28,9 @@ from hypothesis import strategies as st
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.serialization.registry import CommonTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ActorTypes
 from casty.wire.messages import ActorMessage
 from tests.support import SEEDS_FACTOR
 from tests.wire.nodes import Ref, new_node, value_codec
@@ -492,7 +493,7 @@ class Stamped:
 def command_codec() -> ValueCodec:
     registry = TypeRegistry()
     registry.trust(Versioned)
-    return ValueCodec(CommonTypes(registry), CodecMode.COMMAND)
+    return ValueCodec(ActorTypes(registry), CodecMode.COMMAND)
 
 
 def record(name: str, **fields: object) -> bytes:

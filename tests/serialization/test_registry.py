@@ -17,8 +17,9 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError, UnknownTypeError
-from casty.serialization.registry import TypeRegistry, wire_name
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.type_hints import classes_in
+from casty.serialization.wire_names import wire_name
 from tests.wire.nodes import value_codec
 from tests.wire.orders import Add, Color, Get, Item, Order
 

@@ -28,8 +28,9 @@ from pydantic import (
 from pydantic.dataclasses import dataclass as validated
 
 from casty.errors import SerializationError, UnknownTypeError
-from casty.serialization.registry import CommonTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ActorTypes
 from casty.wire.member_schema import Schema, first_unreadable
 
 MODES = {"message": CodecMode.MESSAGE, "command": CodecMode.COMMAND, "stored": CodecMode.STATE}
@@ -216,7 +217,7 @@ def test_class_registered_with_encode_and_decode_functions_round_trips(mode: str
     registry.register(Path, "path", encode=str, decode=Path)
     registry.register(SecretStr, encode=SecretStr.get_secret_value, decode=SecretStr)
     registry.admit_commands(Site, Site)
-    codec = ValueCodec(CommonTypes(registry), MODES[mode])
+    codec = ValueCodec(ActorTypes(registry), MODES[mode])
     site = Site(url=HttpUrl("https://a.example"), login=Login(secret=SecretStr("s")), files={Path("a"): 1})
     data = codec.encode(site)
     assert codec.decode(data) == site

@@ -15,9 +15,10 @@ import pytest
 from casty import Actor, Context, DistributedActorSystem, ResultLostError, SerializationError, UnknownTypeError
 from casty.remote.name_collisions import CollisionGossip
 from casty.serialization.packing import pack
-from casty.serialization.registry import DeclaredTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import MessageRelocations
 from casty.serialization.value_codec import ValueCodec
+from casty.serialization.views import ClientTypes
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from casty.types import Lease
@@ -156,7 +157,7 @@ def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
     data = ValueCodec(sender).encode(old("/"))
     types = TypeRegistry()
     types.trust(MovedSettings)
-    codec = ValueCodec(DeclaredTypes(types), relocations=MessageRelocations(types, lambda name: ()))
+    codec = ValueCodec(ClientTypes(types), relocations=MessageRelocations(types, lambda name: ()))
     with pytest.raises(UnknownTypeError, match="MovedSettings' is not accepted from clients"):
         codec.decode(data)
     types.register(MovedSettings)

@@ -18,8 +18,8 @@ from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.replicated.store.state_machine import Store, Writes
 from casty.serialization.packing import pack, unpack
-from casty.serialization.registry import qualname_in
 from casty.serialization.relocation import Groups, Relocations, find_collisions
+from casty.serialization.wire_names import qualname_in
 
 ADVERTISED: Final = ":"
 """Precedes the qualified name in the store key of groups that nodes have advertised."""

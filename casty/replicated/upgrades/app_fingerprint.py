@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from casty.base.version import MINOR_VERSION
-from casty.serialization.registry import wire_name
+from casty.serialization.wire_names import wire_name
 
 
 def app_fingerprint_of(schema: bytes, classes: Iterable[Any]) -> int | None:

@@ -14,8 +14,9 @@ from casty.errors import NotExecutedError, SerializationError
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.raft_host.members.schemas import MemberSchemas
 from casty.serialization.packing import pack
-from casty.serialization.registry import CommonTypes, TypeRegistry
+from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.serialization.views import ActorTypes
 from casty.wire.member_schema import BYTES_MAX, CALLBACK, STORE, Bits, ClassSchema, Fields, Schema, Values
 
 N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))
@@ -52,7 +53,7 @@ def registry() -> TypeRegistry:
 def compatibility(**schemas: Schema | None) -> tuple[MemberSchemas, Callable[[Any], object]]:
     """Return the `MemberSchemas` of a leader whose followers advertised `schemas`, and a command round trip."""
     types = registry()
-    codec = ValueCodec(CommonTypes(types), CodecMode.COMMAND)
+    codec = ValueCodec(ActorTypes(types), CodecMode.COMMAND)
     made = MemberSchemas(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
     made.follow(CLUSTER)
     for server in (N2, N3):
