@@ -15,6 +15,7 @@ from casty.base.log_limiter import LogLimiter
 from casty.base.logs import current_node, logger_of
 from casty.base.timer import Timer
 from casty.dead_letters import DeadLetters
+from casty.node.type_warnings import TypeWarnings
 from casty.raft.types import Boot, NodeId, StoreId
 from casty.runtime.failure_log import FailureLog
 from casty.runtime.tracing import Tracing
@@ -55,6 +56,7 @@ class Endpoint(ABC):
         """Only a member enables it, when it serves its web page with browsing on."""
         self.deadlines = Deadlines()
         self.log_limiter = LogLimiter(self.log_name)
+        self.type_warnings = TypeWarnings(self.log_name)
         self.is_started = False
         self.is_ending = False
         """Whether the endpoint is shutting down and no longer opens connections."""

@@ -10,14 +10,23 @@ import sys
 from typing import Final
 
 from casty.errors import UnknownTypeError
+from casty.serialization.introspection import module_of, qualname_of
 from casty.serialization.type_hints import declared_classes
 
 _LIBRARIES: Final = sys.stdlib_module_names | {"casty", "pydantic", "pydantic_settings", "typing_extensions"}
 """Packages whose classes are too general to stand for their subclasses, such as `object` or `BaseModel`."""
 
 
-class UndeclaredTypeError(UnknownTypeError):
-    """A client named a class that this node has, but that the application has not declared."""
+class RefusedTypeError(UnknownTypeError):
+    """A value names a class that this node lacks or does not accept. `type_name` is the class's wire name."""
+
+    def __init__(self, text: str, type_name: str = "") -> None:
+        super().__init__(text)
+        self.type_name = type_name
+
+
+class UndeclaredTypeError(RefusedTypeError):
+    """A client named a class of a trusted package that the application has not declared."""
 
 
 class Declarations:
@@ -43,7 +52,7 @@ class Declarations:
 
     def includes(self, cls: type) -> bool:
         """Return whether clients may send instances of `cls`."""
-        name = cls.__module__, cls.__qualname__
+        name = module_of(cls), qualname_of(cls)  # a peer chose the class, so its metaclass must not run
         if name not in self._names:
             self._follow_declarations()
         return name in self._names

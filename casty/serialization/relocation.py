@@ -6,7 +6,7 @@ different modules. Such classes are never taken for one another, even if a later
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -14,9 +14,10 @@ from casty.base.text import shown
 from casty.errors import DuplicateError, UnknownTypeError
 from casty.serialization.application_errors import error_classes
 from casty.serialization.dataclass_codec import listed
+from casty.serialization.declarations import RefusedTypeError
 from casty.serialization.packing import is_array
 from casty.serialization.registry import TypeRegistry
-from casty.serialization.wire_names import is_loaded, qualname_in
+from casty.serialization.wire_names import is_loaded, package_of, qualname_in
 
 type Groups = Iterable[Collection[str]]
 """Groups of wire names that shared a qualified name within one application version."""
@@ -82,25 +83,46 @@ class Relocations:
         alike = [each for each in names if qualname_in(each) == qualname]
         if not alike:
             return []
-        return find_candidates(name, alike, [self._types.names().get(qualname, ()), *self._other_groups(name)])
+        return find_candidates(name, alike, [self._local_names(name), *self._recorded_groups(name, alike)])
+
+    def _local_names(self, name: str) -> Collection[str]:
+        """Return the wire names of this process's classes that have the same qualified name as `name`."""
+        return self._types.names().get(qualname_in(name), ())
+
+    def _recorded_groups(self, name: str, candidates: Collection[str]) -> Groups:
+        """Return the recorded collisions that decide whether `name` has become one of the candidates."""
+        return self._other_groups(name)
+
+    def new_name(self, name: str) -> str | None:
+        """Return the wire name that a class would have if it has moved, or None unless there is exactly one."""
+        found = self.find_candidates(name, self._local_names(name))
+        if len(found) == 1 and found[0] != name:
+            return found[0]
+        return None
+
+    def is_imported(self, name: str) -> bool:
+        """Return whether this node has imported the class. A live value then means that very class."""
+        return is_loaded(name)
 
     def class_for(self, name: str, error: UnknownTypeError) -> str:
         """Return the current wire name of a moved class, whose normal lookup failed with `error`.
 
         Raises `UnknownTypeError` unless there is exactly one candidate.
         """
-        alike = self._types.names().get(qualname_in(name), ())
-        found = self.find_candidates(name, alike)
-        if len(found) == 1:
-            return found[0]
+        new_name = self.new_name(name)
+        if new_name is not None:
+            return new_name
+        alike = self._local_names(name)
         if not alike:
-            raise UnknownTypeError(
-                f"{error}; if the class was removed, restore it and keep it as long as stored values use it"
+            raise RefusedTypeError(
+                f"{error}; if the class was removed, restore it and keep it as long as stored values use it",
+                name,
             )
-        raise UnknownTypeError(
+        raise RefusedTypeError(
             f"type {shown(name)} is not known here, and {listed(sorted(alike))} may be another class, because "
             "some application version defines several classes with that name: keep the class, or call "
-            f"register_type(cls, {shown(name)})"
+            f"register_type(cls, {shown(name)})",
+            name,
         )
 
     def follow_error(self, value: Any) -> None:
@@ -109,6 +131,55 @@ class Relocations:
             found = self.find_candidates(value[0], self._movable_errors())
             if len(found) == 1:
                 value[0] = found[0]
+
+
+class ActorRelocations(Relocations):
+    """Resolves moved classes in what replicated actors have stored.
+
+    Actors can store only the classes that the setup covers, so no other class is a candidate or a collision.
+    Otherwise, sending a reply could make a state unreadable.
+    """
+
+    def local_collisions(self) -> dict[str, list[str]]:
+        names = [name for group in super().local_collisions().values() for name in group]
+        return find_collisions(self._covered(names))
+
+    def _local_names(self, name: str) -> Collection[str]:
+        return self._covered(super()._local_names(name))
+
+    def _recorded_groups(self, name: str, candidates: Collection[str]) -> Groups:
+        # Casty 1.0 also recorded the classes of every package that the leader had sent.
+        compared = {name, *candidates}
+        return [compared.intersection(group).union(self._covered(group)) for group in self._other_groups(name)]
+
+    def _covered(self, names: Iterable[str]) -> list[str]:
+        return [name for name in names if not self._types.is_outside_setup(name)]
+
+
+class MemberRelocations(Relocations):
+    """Resolves moved classes in what callers and workers send to replicated actors.
+
+    A class outside the setup can move too, but its collisions never hide the move of a class inside the setup.
+    """
+
+    def __init__(self, types: TypeRegistry, other_groups: Callable[[str], Groups]) -> None:
+        super().__init__(types, other_groups)
+        self._inside_setup = ActorRelocations(types, other_groups)
+        self._simulated_packages: Container[str] = ()
+
+    def new_name(self, name: str) -> str | None:
+        return super().new_name(name) or self._inside_setup.new_name(name)
+
+    def share_process(self, packages: Container[str]) -> None:
+        """Treat these packages as not imported, because they belong to the versions in a simulated deploy."""
+        self._simulated_packages = packages
+
+    def is_simulated(self, name: str) -> bool:
+        """Return whether a class may be imported only because another simulated member uses it."""
+        return package_of(name) in self._simulated_packages
+
+    def is_imported(self, name: str) -> bool:
+        return is_loaded(name) and not self.is_simulated(name)
 
 
 class MessageRelocations(Relocations):

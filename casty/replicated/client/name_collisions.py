@@ -37,6 +37,12 @@ class NameCollisionCache:
         groups: Groups = self._answer_for(name)["groups"]
         return groups
 
+    def actor_groups_for(self, name: str) -> Groups:
+        """Like `groups_for`, but include only the collisions among classes that actors can store."""
+        answer = self._answer_for(name)
+        groups: Groups = answer.get("storable", answer["groups"])  # a 1.0 leader does not tell them apart
+        return groups
+
     def all_groups_for(self, name: str) -> Groups:
         """Like `groups_for`, but include the collisions that hosts and other non-member nodes advertised."""
         answer = self._answer_for(name)

@@ -15,14 +15,18 @@ from casty.raft_host.members.schemas import MemberSchemas
 from casty.remote.name_collisions import NO_REPORT, CollisionGossip
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
+from casty.replicated.protocol.codecs import Codecs
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.replicated.store.state_machine import Store, Writes
 from casty.serialization.packing import pack, unpack
-from casty.serialization.relocation import Groups, Relocations, find_collisions
+from casty.serialization.relocation import Groups, find_collisions
 from casty.serialization.wire_names import qualname_in
 
 ADVERTISED: Final = ":"
 """Precedes the qualified name in the store key of groups that nodes have advertised."""
+
+SENT: Final = "::"
+"""Precedes the qualified name in the store key of groups with a class that actors cannot store."""
 
 
 def stored_groups(data: OrderedMap, qualname: str) -> list[list[str]]:
@@ -30,6 +34,17 @@ def stored_groups(data: OrderedMap, qualname: str) -> list[list[str]]:
     if stored is None:
         return []
     return cast("list[list[str]]", unpack(stored))
+
+
+def actor_groups(data: OrderedMap, name: str) -> list[list[str]]:
+    """Return the stored groups that apply to a wire name that a replicated actor wrote."""
+    return stored_groups(data, qualname_in(name))
+
+
+def member_groups(data: OrderedMap, name: str) -> list[list[str]]:
+    """Return the stored groups that apply to a wire name that a caller or worker wrote."""
+    sent = stored_groups(data, SENT + qualname_in(name))
+    return actor_groups(data, name) + [group for group in sent if name in group]
 
 
 def _store_groups(pipeline: Pipeline, groups: Iterable[tuple[str, Sequence[str]]]) -> None:
@@ -53,12 +68,11 @@ class NameCollisions(PipelineObserver):
     This happens before the leader's first transaction, and periodically after that.
     """
 
-    def __init__(
-        self, node: Node, pipeline: Pipeline, schemas: MemberSchemas, relocations: Relocations
-    ) -> None:
+    def __init__(self, node: Node, pipeline: Pipeline, schemas: MemberSchemas, codecs: Codecs) -> None:
         self._pipeline = pipeline
         self._schemas = schemas
-        self._relocations = relocations
+        self._relocations = codecs.member_relocations
+        self._actor_relocations = codecs.actor_relocations
         self._listed: dict[str, list[str]] = {}
         pipeline.subscribe(self)
         node.on_tick(self.store)  # a program may import modules later
@@ -72,7 +86,10 @@ class NameCollisions(PipelineObserver):
         pipeline = self._pipeline
         if not pipeline.is_ready or not self._schemas.here.classes:
             return
-        own = self._relocations.local_collisions()
+        own = self._actor_relocations.local_collisions()
+        for qualname, group in self._relocations.local_collisions().items():
+            if group != own.get(qualname):
+                own[SENT + qualname] = group
         if own == self._listed:
             return
         self._listed = own
@@ -90,9 +107,9 @@ class NameCollisions(PipelineObserver):
             self._relocations.local_collisions(),
             *(find_collisions(each) for each in reported if each.keys() != here.keys()),
         ]
-        return {
-            "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]
-        }
+        storable = stored_groups(data, qualname)
+        current = [own[qualname] for own in versions if qualname in own]
+        return {"groups": storable + stored_groups(data, SENT + qualname) + current, "storable": storable}
 
 
 class AdvertisedCollisions(PipelineObserver):

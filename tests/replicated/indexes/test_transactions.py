@@ -510,5 +510,5 @@ async def test_an_unknown_error_class_is_not_mistaken_for_castys_duplicate_error
     """
     system = await cluster.start(1, App(None))
     encoded: list[object] = ["shop.errors:DuplicateError", "taken", ["taken"], {}]
-    engine_of(system).registry.relocations.follow_error(encoded)
+    engine_of(system).registry.codecs.actor_relocations.follow_error(encoded)
     assert encoded[0] == "shop.errors:DuplicateError"

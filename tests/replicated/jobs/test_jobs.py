@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import pairwise
+from re import RegexFlag
 from typing import Any, ClassVar, cast
 from uuid import UUID
 
@@ -386,10 +387,10 @@ async def test_unreadable_job_result_does_not_block_other_results(world: World) 
     """[ACTOR-81], JOB-5: The result is delivered once the members can read it."""
 
     async def admit(system: DistributedActorSystem) -> None:
-        system.register_type(HTTPStatus)
+        system.register_type(RegexFlag)
 
     async def start_worker(system: DistributedActorSystem) -> None:
-        system.worker(Once, lambda job, ctx: job.how or HTTPStatus.GONE)
+        system.worker(Once, lambda job, ctx: job.how or RegexFlag.IGNORECASE)
 
     # The leader stores a member's result without checking its classes (CLIENT-7).
     [follower, _] = await followers(world.cluster)
@@ -398,11 +399,11 @@ async def test_unreadable_job_result_does_not_block_other_results(world: World) 
     await asyncio.sleep(2)
     assert await world.ends() == ["later"]
     [channel] = (await world.operate("outbox"))["channels"]
-    assert "HTTPStatus" in channel["problem"]
+    assert "RegexFlag" in channel["problem"]
     await admit(world.system)
     await world.cluster.run_on(await world.cluster.leader(), admit)
     await asyncio.sleep(2)
-    assert await world.ends() == ["later", 410]
+    assert await world.ends() == ["later", 2]
 
 
 async def test_worker_does_not_start_an_attempt_after_its_deadline(world: World) -> None:
