@@ -1,0 +1,25 @@
+"""Creates the modules of an application from source code."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+IMPORTS = """
+import casty
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+"""
+
+
+def add_module(monkeypatch: pytest.MonkeyPatch, name: str, source: str, **variables: object) -> Any:
+    """Import `source` as the module `name` until the test ends. `variables` become its globals."""
+    module = ModuleType(name)
+    vars(module).update(variables)
+    monkeypatch.setitem(sys.modules, name, module)
+    exec(compile(IMPORTS + source, name, "exec", dont_inherit=True), vars(module))
+    return module

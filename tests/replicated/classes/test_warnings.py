@@ -1,0 +1,169 @@
+"""A class that the application should have registered causes an error or a warning, and never a second run."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from dataclasses import dataclass, make_dataclass
+from typing import Any
+
+import pytest
+
+import casty
+from casty import DistributedActorSystem, Done, Failed, Job, ReplicatedActor, ReplicatedContext
+from casty.testing import Cluster
+from tests.replicated.classes.modules import add_module
+
+variable = ContextVar[object]("variable")
+
+
+@dataclass
+class Charge(Job[Any]):
+    timeout = 4
+
+
+class Invoice(ReplicatedActor[str | list[Any] | Done[Charge] | Failed[Charge]]):
+    def __init__(self) -> None:
+        self.outcome = ""
+
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        if msg == "pay":
+            ctx.enqueue(Charge())
+        elif isinstance(msg, Done | Failed):
+            self.outcome = repr(msg)
+        ctx.reply(self.outcome)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("invoice", Invoice)
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.name == "casty.node.type_warnings"]
+
+
+@pytest.fixture
+def payments(monkeypatch: pytest.MonkeyPatch) -> Any:
+    source = """
+@dataclass
+class Plain:
+    pass
+
+@dataclass
+class Card:
+    def __post_init__(self):
+        pass
+"""
+    return add_module(monkeypatch, "payments", source)
+
+
+async def test_class_that_is_accepted_only_after_sending_is_reported_once(
+    cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[VALUE-2]"""
+    await cluster.start(1, setup)
+    for _ in range(2):
+        await cluster.run_on(
+            "n1", lambda system: system.ref("invoice").ask([payments.Plain(), payments.Card()])
+        )
+    [warning] = warnings_in(caplog)
+    assert "call system.register_type(payments.Card) on every member" in warning
+
+
+@pytest.mark.parametrize("carrier", ["context", "progress", "error"])
+async def test_class_of_a_dropped_value_is_reported_once(
+    cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture, carrier: str
+) -> None:
+    """[CLIENT-7]"""
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> None:
+        if carrier == "progress":
+            ctx.report_progress(payments.Plain())
+        raise casty.ApplicationError(payments.Plain() if carrier == "error" else "declined")
+
+    await cluster.start(1, setup, context=[variable])
+    client = cluster.connect()
+    client.worker(Charge, charge)
+    if carrier == "context":
+        variable.set(payments.Plain())
+    for _ in range(2):
+        await client.ref("invoice").ask("pay")
+        await asyncio.sleep(1)
+    [warning] = warnings_in(caplog)
+    assert f"{carrier} was dropped" in warning
+    assert "register_type(payments.Plain)" in warning
+
+
+@pytest.mark.extended
+async def test_invented_names_neither_flood_the_log_nor_hide_a_real_class(
+    cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.start(1, setup, context=[variable])
+    client = cluster.connect()
+    for number in range(120):
+        invented = make_dataclass(f"Invented{number}", [])
+        client.register_type(invented, f"os:system('{number}')")
+        variable.set(invented())
+        await client.ref("invoice").ask("read")
+    variable.set(payments.Plain())
+    await client.ref("invoice").ask("read")
+    *about_invented, last = warnings_in(caplog)
+    assert len(about_invented) == 100
+    assert all("register_type(...)" in warning for warning in about_invented)
+    assert "register_type(payments.Plain)" in last
+
+
+@pytest.mark.extended
+async def test_result_that_the_leader_lacks_waits_for_the_timeout_and_fails_after_one_run(
+    cluster: Cluster, payments: Any
+) -> None:
+    """[CLIENT-7] [ACTOR-81]"""
+    attempts: list[int] = []
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> object:
+        attempts.append(ctx.attempt)
+        return payments.Plain()
+
+    await cluster.start(1, setup)
+    client = cluster.connect()
+    client.register_type(payments.Plain, "only_in_worker:Slip")
+    client.worker(Charge, charge)
+    invoice = client.ref("invoice")
+    await invoice.ask("pay")
+    await asyncio.sleep(3)
+    assert await invoice.ask("read") == ""
+    await asyncio.sleep(30)
+    outcome = await invoice.ask("read")
+    for part in ("Failed", "only_in_worker:Slip", "register_type", "may_have_acted=True"):
+        assert part in outcome
+    assert attempts == [1]
+
+
+async def test_client_cannot_pass_an_undeclared_class_to_migrate(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[CLIENT-7] A stored result is decoded like a member's, but not in a field that only the client has."""
+    library = add_module(monkeypatch, "library", "class Mode(Enum):\n    DEBUG = 1")
+    received: list[dict[str, Any]] = []
+
+    @dataclass
+    class Receipt:
+        @classmethod
+        def migrate(cls, old: dict[str, Any]) -> dict[str, Any]:
+            received.append(dict(old))
+            return {}
+
+    def setup_with_receipt(system: DistributedActorSystem) -> None:
+        system.register_type(Receipt, "Receipt")
+        setup(system)
+
+    await cluster.start(1, setup_with_receipt)
+    forged = make_dataclass("Forged", [("number", int), ("mode", Any, library.Mode.DEBUG)])
+    client = cluster.connect()
+    client.register_type(forged, "Receipt")
+    client.worker(Charge, lambda job, ctx: forged(1))
+    await client.ref("invoice").ask("pay")
+    await asyncio.sleep(1)
+    assert "Done" in await client.ref("invoice").ask("read")
+    assert received
+    assert all(fields == {"number": 1} for fields in received)
