@@ -234,7 +234,12 @@ async def test_the_deadline_holds_when_nothing_finishes(
     assert "ordinary actors in time (saves cancelled in on_stop: 1)" in errors[1]
 
 
-async def test_no_call_meets_the_closing_connection_even_if_the_table_is_late(cluster: Cluster) -> None:
+@pytest.mark.parametrize(
+    "delay", [0.004, *(pytest.param(step / 2000, marks=pytest.mark.slow) for step in range(9, 40))]
+)
+async def test_no_call_meets_the_closing_connection_even_if_the_table_is_late(
+    cluster: Cluster, delay: float
+) -> None:
     """[ACTOR-112] SHARD-4: A call to a distributed actor on a stopping node succeeds or raises NotSentError.
 
     Its outcome is never unknown, even if the caller is cut off from the leader and so cannot learn that the
@@ -256,6 +261,6 @@ async def test_no_call_meets_the_closing_connection_even_if_the_table_is_late(cl
     assert await cluster.run_on(caller, call_during_the_stop) == {"int"}
     cluster.partition([caller], ["n1"])
     outcomes, _ = await asyncio.gather(
-        cluster.run_on(caller, call_during_the_stop), seconds_to_stop(cluster, host, 0.005)
+        cluster.run_on(caller, call_during_the_stop), seconds_to_stop(cluster, host, delay)
     )
     assert outcomes == {"int", "NotSentError"}
