@@ -68,6 +68,30 @@ async def background_task() -> None:
         await serving
 
 
+async def flush_when_cancelled() -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        for _ in range(100):
+            await asyncio.sleep(0)
+        print("flushed")
+
+
+async def gathered() -> None:
+    system = await new_node()
+    await asyncio.gather(system.serve(), terminate_and_hang(), *(flush_when_cancelled() for _ in range(4)))
+
+
+async def task_group() -> None:
+    async with asyncio.TaskGroup() as group:
+        for _ in range(2):
+            system = await new_node()
+            group.create_task(system.serve())
+        for _ in range(4):
+            group.create_task(flush_when_cancelled())
+        terminate_soon()
+
+
 async def two_nodes() -> None:
     """The main task's node stops well before the other one."""
     fast = await new_node()

@@ -32,6 +32,8 @@ def check(program: str, event_loop: str, output: str, status: int, *, under: tup
         ("inside_block", "saved closed", 0),
         ("during_startup", "saved", 0),
         ("background_task", "saved", 0),
+        ("gathered", "saved" + 4 * " flushed", 0),
+        ("task_group", "saved saved" + 4 * " flushed", 0),
         ("two_nodes", "saved saved", 0),
         ("second_signal", "", KILLED),
         ("block_alone", "", KILLED),
