@@ -12,7 +12,7 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
   `delivery_events` has the scenarios.
 - Liveness: `load` has floods, full disks and frozen lease holders, and `overload` has open-loop clients. Both
   use the actor in `crowd`. `hostile` is an actor that loops or crashes the process, and `hostile_actors` has
-  its events. `hostile_clients` attacks admission control.
+  its events. `hostile_clients` attacks admission control. `busy_actors` gives the leader a backlog.
 - Data larger than memory: `paging` has growth, crashes during snapshots and damaged files, and `store_model`
   compares each member's store with one that stays in memory.
 - Distributed actors: `rooms` has the actor and its model, `room_clients` calls and watches it, and

@@ -34,6 +34,7 @@ from tests.simulation.apps import (
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
 from tests.simulation.apps.bank_clients import order
+from tests.simulation.apps.busy_actors import busy_actors
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.overload import overload
@@ -495,7 +496,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
     for event in (
         *(clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
         *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
-        *(cut_off, silent_leader, load.flood, load.full_disks, load.frozen_holder, overload),
+        *(cut_off, silent_leader, load.flood, load.full_disks, load.frozen_holder, overload, busy_actors),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.foreign_cluster),
         *(
             bank_events.conflicts,

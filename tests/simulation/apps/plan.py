@@ -24,6 +24,10 @@ HOSTILE = ("loops", "loops", "intruder", "intruder")
 HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
 """Half of the seeds include one event from `HOSTILE` or `HOSTILE_WITH_DISKS` near their end."""
 
+BUSY_SEED = 1
+"""The seeds with this remainder modulo `BUSY_PERIOD` end with a backlog of messages that take CPU time."""
+BUSY_PERIOD = 5
+
 ROOM_SEEDS = (7, 12)
 """The seeds with these remainders modulo `ROOM_PERIOD` simulate distributed actors, and little else."""
 ROOM_PERIOD = 14
@@ -71,6 +75,7 @@ KEPT_FOR_CLONES = 1000
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
     "overload",
+    "busy actors",
     "bucket outage",
     *HOSTILE,
 )
@@ -82,6 +87,7 @@ FAULT_FREE = (
     "stale members",
     "flood",
     "overload",
+    "busy actors",
     "full disks",
     "frozen holder",
     "quiet",
@@ -150,6 +156,7 @@ EVENTS = (
     *PAGING_EVENTS,
     "lost workers",
     "overload",
+    "busy actors",
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
@@ -319,6 +326,8 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
             without = (*without, *PAGING_EVENTS)
         else:
             plan = replace(plan, paging=paging)
+    if seed % BUSY_PERIOD == BUSY_SEED:
+        rounds.append(Round("busy actors", ()))
     if seed % ROOM_PERIOD in ROOM_SEEDS and "rooms" not in without:
         plan = replace(
             plan,
