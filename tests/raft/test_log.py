@@ -176,3 +176,17 @@ def test_a_batch_costs_no_more_in_a_long_log() -> None:
     entries = log._entries = CountingList(commands(1, *[1] * 1000))
     batch = log.batch(Index(998), 1 << 20)
     assert (len(batch), entries.looked_at <= 2 * len(batch)) == (3, True)
+
+
+@pytest.mark.parametrize("batch", [1, 7])
+def test_number_of_entries_in_memory_is_bounded(monkeypatch: pytest.MonkeyPatch, batch: int) -> None:
+    """A log that has no limit on its bytes keeps every entry."""
+    monkeypatch.setattr("casty.raft.log.MEMORY_ENTRIES_MAX", 20)
+    on_disk = Log(memory_bytes_max=1 << 20)
+    in_memory = Log()
+    for first in range(1, 100, batch):
+        for log in (on_disk, in_memory):
+            log.releasable_index = log.last_index
+            log.replace_from(Index(first), commands(first, *[1] * batch))
+        assert on_disk.last_index - on_disk.memory_base <= 20
+    assert in_memory.memory_base == 0
