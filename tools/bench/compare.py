@@ -57,7 +57,12 @@ GROUPS: Final = {
         Operation("observe", seconds=1, setup="observers"),
     ),
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
-    "remote": (Operation("ask"), Operation("ask", 64)),
+    "remote": (
+        Operation("ask"),
+        Operation("ask", 64),
+        Operation("document", seconds=0.3, setup="echo"),
+        Operation("dataclasses", seconds=0.3, setup="echo"),
+    ),
     "log": (Operation("append", seconds=0.2), Operation("append", 64, seconds=0.2)),
 }
 

@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 import sysconfig
+from contextlib import suppress
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -48,7 +49,7 @@ class System(NamedTuple):
     """The directory to import `casty` from, or an empty string for this checkout."""
 
 
-CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "log"))
+CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "echo", "log"))
 SHOP: Final = System(CASTY.name, "casty_shop", ("transfers", "checkouts"))
 BASELINE: Final = CASTY._replace(name="baseline")
 ETCD: Final = System(
@@ -95,6 +96,19 @@ PEERS: Final = (
         ("local", "remote"),
         "casty==0.30.*",
         note="the unrelated package named casty on PyPI, which has a Rust core",
+    ),
+    System(
+        "gRPC",
+        "grpc_aio",
+        ("echo",),
+        "grpcio grpcio-tools",
+        note="grpc.aio; the document travels as JSON text, and the dataclasses are converted to protobuf",
+    ),
+    System(
+        "pickle",
+        "pickle_streams",
+        ("echo",),
+        note="over asyncio streams, without checks; a limit rather than an alternative",
     ),
     ETCD,
     POSTGRES,
@@ -165,6 +179,16 @@ def is_identical(checkout: Path) -> bool:
 def _library_files(checkout: Path) -> list[Path]:
     package = checkout / "casty"
     return [file for file in package.rglob("*.py") if not file.is_relative_to(package / "docs")]
+
+
+def describe_processor() -> str:
+    """Return the number of cores, and the processor's model if Linux reports it."""
+    cores = f"{os.cpu_count()} cores"
+    with suppress(OSError):
+        model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
+        if model is not None:
+            return f"{cores} ({model[1]})"
+    return cores
 
 
 def describe_python() -> str:

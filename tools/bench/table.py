@@ -21,6 +21,8 @@ TITLES: Final = {
     ("local", "ask"): "local ask",
     ("local", "spawn"): "spawn, ask, stop",
     ("remote", "ask"): "remote ask",
+    ("remote", "document"): "echo 400 kB of JSON",
+    ("remote", "dataclasses"): "echo 1,000 dataclasses",
     ("log", "append"): "append_command",
     ("tpcc", "mix"): "TPC-C mix",
 }

@@ -13,6 +13,7 @@ from typing import Any
 from child import Child
 
 from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters, for_each
+from bench.payloads import Order, echoing, make_document, make_orders
 from bench.worker import TIMEOUT_SECONDS, Cluster, Options, Roles, Worker, ask, repeated, start_worker
 from casty import (
     TLS,
@@ -251,6 +252,38 @@ async def server(options: Options) -> AsyncIterator[Worker]:
         "127.0.0.1", 0, [], 1, node_id="a", member=False, tls=certificates(options)
     ) as node:
         await node.spawn(Counter, name="counter")
+        yield Worker(ready=str(node.listen))
+
+
+class Echo(Actor[dict[str, Any] | list[Order]]):
+    """An actor that replies with its message."""
+
+    async def receive(self, msg: object, ctx: Context[Any]) -> None:
+        ctx.reply(msg)
+
+
+@asynccontextmanager
+async def echo(options: Options) -> AsyncIterator[Worker]:
+    """Set up the workloads that echo large messages between two members."""
+    async with (
+        await start_worker("casty", "echo_server", options) as server,
+        DistributedActorSystem(
+            "127.0.0.1", 0, [server.listen], 2, node_id="b", tls=certificates(options)
+        ) as node,
+    ):
+        actor: ActorRef[Any] = await node.lookup("echo", Echo, timeout=10)
+        await node.wait_ready()
+        workloads = {
+            "document": await echoing(actor.ask, make_document()),
+            "dataclasses": await echoing(actor.ask, make_orders()),
+        }
+        yield Worker(workloads, others={"server": [server.pid]})
+
+
+@asynccontextmanager
+async def echo_server(options: Options) -> AsyncIterator[Worker]:
+    async with DistributedActorSystem("127.0.0.1", 0, [], 2, node_id="a", tls=certificates(options)) as node:
+        await node.spawn(Echo, name="echo")
         yield Worker(ready=str(node.listen))
 
 
