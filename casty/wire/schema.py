@@ -10,14 +10,8 @@ from casty.base import _protocol as p
 from casty.base._protocol import Field
 from casty.base.text import shown
 from casty.errors import ProtocolError
-from casty.serialization.packing import (
-    NestingError,
-    broken_rule,
-    check_msgpack,
-    check_value,
-    is_map,
-    unpack_untrusted,
-)
+from casty.serialization.packing import broken_rule, check_msgpack, is_map, unpack_untrusted
+from casty.serialization.value_limits import NestingError, check_value
 
 _ABSENT: Final = object()
 _SMALL_MAX: Final = (1 << 32) - 1

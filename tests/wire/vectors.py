@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from casty.serialization.packing import unpack_on_heap
+from casty.serialization.packing import unpack_recursive
 
 SPEC = Path(__file__).resolve().parents[2] / "spec"
 
@@ -64,7 +64,7 @@ def unpacked(data: bytes) -> Any:
     def tupled(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
         return {_key(key): value for key, value in pairs}
 
-    return unpack_on_heap(data, ext_hook=extension, object_pairs_hook=tupled, strict_map_key=False)
+    return unpack_recursive(data, ext_hook=extension, object_pairs_hook=tupled, strict_map_key=False)
 
 
 def _key(key: Any) -> Any:

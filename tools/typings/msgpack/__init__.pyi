@@ -40,6 +40,7 @@ class Unpacker:
         object_pairs_hook: Callable[[list[tuple[Any, Any]]], Any] | None = ...,
         ext_hook: Callable[[int, bytes], Any] = ...,
         list_hook: Callable[[list[Any]], Any] | None = ...,
+        read_size: int = ...,
         max_buffer_size: int = ...,
         max_str_len: int = ...,
         max_array_len: int = ...,
