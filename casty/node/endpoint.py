@@ -19,6 +19,7 @@ from casty.node.type_warnings import TypeWarnings
 from casty.raft.types import Boot, NodeId, StoreId
 from casty.runtime.failure_log import FailureLog
 from casty.runtime.tracing import Tracing
+from casty.wire.frames import TOO_LARGE_ADVICE
 from casty.wire.messages import MessageCodec
 
 logger = logger_of(__name__)
@@ -47,6 +48,8 @@ class Endpoint(ABC):
     """Set at startup, as is `identity`."""
     identity: Identity
     known_as: NodeId | None = None
+    too_large_advice: str = TOO_LARGE_ADVICE
+    """What to do about a message that exceeds this endpoint's own frame size limit."""
 
     def __init__(self, wire: MessageCodec, dead_letters: DeadLetters, tracing: Tracing | None) -> None:
         self.wire = wire

@@ -22,10 +22,7 @@ _NAME_BYTES_MAX: Final = 0xFFFF
 _FORMAT_BYTES_MAX: Final = 0xFFFF_FFFF
 """The largest size that the 32-bit payload length field can represent."""
 
-TOO_LARGE_ADVICE: Final = (
-    "raise max_frame_size on every node, or split the data "
-    f"(a client never sends more than {FRAME_BYTES_MAX >> 20} MiB)"
-)
+TOO_LARGE_ADVICE: Final = "raise max_frame_size on every node, or split the data"
 
 
 class Frame(NamedTuple):
