@@ -80,6 +80,18 @@ async def timers(cluster: Cluster) -> None:
 
 
 @of_block
+async def expiry(cluster: Cluster) -> None:
+    names = code("expiry")
+    session = (await start(cluster, names, "Session")).ref("session")
+    for _ in range(2):
+        await session.ask(names["LogIn"](3))
+        await asyncio.sleep(2)
+    assert await session.ask(names["IsValid"]())
+    await asyncio.sleep(1.1)
+    assert not await session.ask(names["IsValid"]())
+
+
+@of_block
 async def repeating(cluster: Cluster) -> None:
     meter = (await start(cluster, code("timers", "repeating"), "Meter")).ref("meter")
     for hours in range(3):
