@@ -107,6 +107,47 @@ async def test_blocking_client_works_inside_a_running_event_loop(client: Blockin
     assert asyncio.get_event_loop() is loop
 
 
+def test_one_client_serves_several_event_loops(client: BlockingClient) -> None:
+    """[ACTOR-68] Each call propagates its task's context, and cancelling one leaves the client usable."""
+    ref = client.ref("counter/loops", Counter)
+
+    async def view(number: int) -> None:
+        request_id.set(str(number))
+        assert await ref.ask_async(Do("context"), timeout=BOUND) == str(number)
+        totals = ref.observe_async(Get())
+        assert await anext(totals) == number
+        assert await ref.ask_async(Add(), timeout=BOUND) == await anext(totals) == number + 1
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(totals), 0.01)
+
+    for number in range(2):
+        asyncio.run(view(number))
+    client.close()
+    with pytest.raises(casty.SystemStoppedError):
+        asyncio.run(ref.ask_async(Add()))
+
+
+def test_observing_times_out_if_nothing_changes(
+    client: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-68]"""
+    monkeypatch.setattr("casty.client.thread.GRACE_SECONDS", BOUND)  # a busy machine may starve the thread
+    ref = client.ref("counter/unchanged", Counter)
+
+    async def observe_async() -> list[int]:
+        return [total async for total in ref.observe_async(Get(), timeout=0.02)]
+
+    with pytest.raises(casty.WaitTimeoutError, match="counter/unchanged"):
+        list(ref.observe(Get(), timeout=0.02))
+    with pytest.raises(casty.WaitTimeoutError, match="counter/unchanged"):
+        asyncio.run(observe_async())
+
+
+def test_advice_on_a_large_message_applies_to_a_client(client: BlockingClient) -> None:
+    with pytest.raises(casty.MessageTooLargeError, match="cannot be raised, so split the data"):
+        client.ref("counter/large", Counter).ask(Do("echo", bytes(16 << 20)), timeout=BOUND)
+
+
 def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
     def interceptor(*_: object) -> Any:
         hooked.wait_ready()

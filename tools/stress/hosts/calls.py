@@ -48,7 +48,7 @@ def call(kind: str, note: str, before: str) -> None:
         case "query":
             assert before in notes.ask(Read(), timeout=timeout)
         case "observe":
-            assert before in next(notes.observe(Read()))
+            assert before in next(notes.observe(Read(), timeout=timeout))
         case "lease":
             with client.lease("shared", timeout=timeout) as lease:
                 record("enter", token=lease.token)
@@ -60,6 +60,14 @@ def call(kind: str, note: str, before: str) -> None:
                     raise AssertionError("the test holds this lease")
             except TimeoutError:
                 pass
+
+
+async def visit_async() -> None:
+    """Write and observe a note from the caller's event loop."""
+    note = uuid.uuid4().hex[:12]
+    stored = await notes.ask_async(note, timeout=TIMEOUTS["ask"])
+    assert stored.count(note) == 1
+    assert note in await anext(notes.observe_async(Read(), timeout=TIMEOUTS["observe"]))
 
 
 def visit(after_each: Callable[[], object] = tuple) -> None:

@@ -8,7 +8,8 @@ calls. The leader is killed while calls wait for it. The test fails if
 - two holders of a lease overlap;
 - the caller sees an event loop that is not its own, or a call stops other greenlets;
 - the host logs a warning or a traceback, or does not exit when asked to;
-- the manual's page on clients shows a command that does not run here.
+- the manual's page on clients shows a command that does not run here;
+- the Django views of the web guide misbehave, or a job leaves a database connection open (`web_guide`).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ HOSTS: Final = {
     "uwsgi-hooks": f"{UWSGI} --py-call-uwsgi-fork-hooks",
     "uwsgi-lazy": f"{UWSGI} --lazy-apps",
     "celery": "celery --app mysite worker --concurrency 2 --max-tasks-per-child 1",
-    **{name: f"python -m stress.hosts.scripts {name}" for name in ("fork", "spawn", "jupyter")},
+    **{name: f"python -m stress.hosts.scripts {name}" for name in ("fork", "spawn", "jupyter", "django")},
 }
 MODULES: Final = {"mysite.wsgi": "stress.hosts.web", "mysite": "stress.hosts.tasks"}
 """The real module behind each placeholder in the manual's commands."""

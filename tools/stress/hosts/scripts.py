@@ -1,5 +1,6 @@
-"""Hosts other than servers. The argument is `jupyter` or a `multiprocessing` start method."""
+"""Hosts other than servers. The argument is `jupyter`, `django` or a `multiprocessing` start method."""
 
+import asyncio
 import multiprocessing
 import sys
 
@@ -26,8 +27,18 @@ def in_kernel() -> None:
     manager.shutdown_kernel()
 
 
+def after_web_guide() -> None:
+    from stress.hosts.web_guide import check_views
+
+    asyncio.run(check_views())
+    while not calls.is_over():
+        calls.visit()
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "jupyter":
         in_kernel()
+    elif sys.argv[1] == "django":
+        after_web_guide()
     else:
         in_pool(sys.argv[1])

@@ -3,6 +3,7 @@
 import sys
 import time
 
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
@@ -36,6 +37,8 @@ def tick() -> None:
 def view(request: object) -> object:
     gevent = sys.modules.get("gevent")
     other = gevent.spawn(tick) if gevent else None
+    if not gevent:  # all greenlets would see the event loop
+        async_to_sync(calls.visit_async)()
     calls.visit(query)
     if other is not None:
         other.kill()
