@@ -68,7 +68,7 @@ def decode_queued_message(codecs: Codecs, data: bytes) -> object:
     if record is None:
         return codecs.states.decode(data)
     name, fields = record
-    decode: Callable[[bytes], Any] = codecs.states.decode
+    decode = cast("Callable[[bytes], Any]", codecs.states.decode)
     job = decode(fields["job"])
     job_id = decode(fields["id"])
     if name == DONE_TYPE:
