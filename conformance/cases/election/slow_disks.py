@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.slow_disks import STRACE, slow_disk
+from conformance.cases.common.slow_disks import STRACE, delayed_syncs, slow_disk
 from conformance.cases.common.steps import follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.syncs import slow
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.levels import Level
 
@@ -34,7 +33,7 @@ async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
     await scripted.restart_eager(election_ms=election_ms)
     asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
     election = election_ms * scripted.scale / 1000
-    async with slow(scripted.node, 3 * election):
+    async with delayed_syncs(scripted.node, 3 * election):
         for peer, received in zip((n2, n3), asked, strict=True):
             peer.grant(received)
         first = await n2.requests.receive(

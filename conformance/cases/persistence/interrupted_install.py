@@ -86,7 +86,7 @@ async def _cut_power_during_install(env: CaseEnv, snapshot_index: int) -> None:
             await scripted.rejoin(*scripted.peers)
             await _expect_log_or_snapshot(scripted, snapshot_index, is_confirmed=cut.until >= confirmed_at)
         except ExpectationFailed as failure:
-            failure.expected += f", although the power failed after {cut.call}"
+            failure.expected += f", although the power failed after {cut.call}; changed files: {cut.changes}"
             raise
         await node.kill()
     await scripted.close()

@@ -154,7 +154,8 @@ async def largest_numbers_are_valid(env: CaseEnv) -> None:
     )
     vote = await n3.ask(n3.request_vote(largest, (largest, largest), scripted.members))
     vote.expect(vote_granted=True, term=largest, request_term=largest)
-    (await n2.ask(n2.request_vote(largest - 1, (largest, largest), scripted.members))).expect(
+    # n3 already has the vote, so the stale term is the only reason to deny this request.
+    (await n3.ask(n3.request_vote(largest - 1, (largest, largest - 1), scripted.members))).expect(
         vote_granted=False, term=largest
     )
     (await n3.ask(n3.append(largest, (1, 1), entries(largest)))).expect(
