@@ -17,7 +17,7 @@ from casty.base.logs import current_node, logger_of
 from casty.testing import Cluster
 from casty.testing.sim.process import Process
 from tests.cluster import harness
-from tests.project.test_docs import blocks, namespace
+from tests.project.documents import blocks, namespace
 from tests.support import DOCS, ROOT
 
 

@@ -33,7 +33,7 @@ from casty import (
 )
 from casty.otel import Spans
 from casty.testing import Cluster
-from tests.project.test_docs import blocks, namespace
+from tests.project.documents import blocks, namespace
 from tests.replicated.inside import store_of
 from tests.sharding.rooms import Journal, Note, Room
 from tests.support import DOCS

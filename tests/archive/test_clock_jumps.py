@@ -13,8 +13,8 @@ from casty.archive.restore import Replay
 from casty.base.platform import Platform
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.archive.test_archiver import URL, setup_notes, write
-from tests.archive.test_restore import START, History, refusal, restored, until
+from tests.archive.notes import URL, setup_notes, write
+from tests.archive.restoring import START, History, refusal, restored, until
 
 
 def notes_in(bucket: FaultyBucket, target: Target) -> bytes:

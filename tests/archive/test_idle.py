@@ -19,9 +19,8 @@ from casty.raft.types import Entry, EntryKind, Millis, Term
 from casty.replicated.store.state_machine import Batch, Writes
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.archive.test_archiver import (
+from tests.archive.notes import (
     URL,
-    bucket,
     compact,
     complete_chains,
     contents,
@@ -29,8 +28,6 @@ from tests.archive.test_archiver import (
     setup_notes,
     write,
 )
-
-__all__ = ["bucket"]
 
 
 async def hold_lease(cluster: Cluster, duration: float = 10.0) -> None:

@@ -23,7 +23,7 @@ from casty.base.disk import Disk
 from casty.raft.types import Entry, EntryKind, Index, Term
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.archive.test_archiver import (
+from tests.archive.notes import (
     URL,
     compact,
     complete_chains,

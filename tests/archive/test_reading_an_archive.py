@@ -32,7 +32,7 @@ from casty.replicated.store import sorted_file
 from casty.replicated.store.state_machine import Store, Writes
 from casty.serialization.packing import pack, pack_values
 from casty.testing import check_backup
-from tests.archive.test_restore import History, restore_command
+from tests.archive.restoring import History, restore_command
 
 pytestmark = pytest.mark.extended
 

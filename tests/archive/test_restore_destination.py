@@ -33,7 +33,7 @@ from casty.raft.types import (
 )
 from casty.replicated.store.state_machine import Writes
 from casty.storage.files import FileStorage
-from tests.archive.test_restore import VOTERS, History
+from tests.archive.restoring import VOTERS, History
 
 
 @pytest.fixture

@@ -22,10 +22,8 @@ from casty.cluster.system import parts_of
 from casty.raft.types import Index
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.archive.test_archiver import URL, bucket, complete_chains, setup_notes, write
+from tests.archive.notes import URL, complete_chains, setup_notes, write
 from tests.archive.test_idle import erase
-
-__all__ = ["bucket"]
 
 
 def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:

@@ -27,7 +27,7 @@ from deploy_check import files
 from tests.cli.commands import PAUSE_SECONDS, CommandResult, casty
 from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, NodeProcess
-from tests.project.test_docs import BLOCK
+from tests.project.documents import BLOCK
 from tests.support import DOCS
 
 pytestmark = [

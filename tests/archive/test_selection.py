@@ -13,7 +13,7 @@ from casty.archive.records import OwnerRecords
 from casty.archive.timelines import OwnerId, RestorePoint, Timeline
 from casty.cli.main import main
 from casty.raft.types import Index
-from tests.archive.test_restore import History, flip_a_bit, refusal, restored, until
+from tests.archive.restoring import History, flip_a_bit, refusal, restored, until
 
 FIRST = "01" * 16
 SECOND = "02" * 16

@@ -15,7 +15,7 @@ from casty.base import platform
 from casty.cli.main import main
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.archive.test_archiver import URL, Notes, setup_notes
+from tests.archive.notes import URL, Notes, setup_notes
 
 
 @pytest.fixture

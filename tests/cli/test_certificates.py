@@ -19,8 +19,8 @@ from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from tests.cli.commands import casty, casty_until
 from tests.conformance.test_certificates import shake_hands
-from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, node
+from tests.support.tls import authority
 
 
 def make(folder: Path, words: str) -> int:

@@ -11,7 +11,7 @@ import pytest
 
 import casty
 from tests.cli.test_dev import dev
-from tests.project.test_docs import GUIDE, blocks
+from tests.project.documents import GUIDE, blocks
 
 pytestmark = pytest.mark.processes
 

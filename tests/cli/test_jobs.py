@@ -29,10 +29,10 @@ from casty.monitoring.jobs import UNATTENDED_SECONDS
 from casty.replicated.jobs import queue_view
 from casty.replicated.jobs.queue_view import OLDEST_MAX
 from casty.testing import Cluster
+from tests.cli.events import EVIL, casty
 from tests.cli.page import COMMAND
-from tests.cli.test_actors import EVIL, casty
-from tests.cli.test_report import status_json
-from tests.monitoring.test_metrics import scrape
+from tests.cli.statuses import status_json
+from tests.monitoring.scraping import scrape
 from tests.replicated.inside import store_of
 from tests.support import DOCS
 

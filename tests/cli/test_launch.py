@@ -25,8 +25,8 @@ from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.errors import StorageError
 from tests.cluster.harness import BOUND, client, until
 from tests.network.inside import address_book_of
-from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, NodeProcess, node
+from tests.support.tls import authority
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -13,7 +13,7 @@ from casty.cli.arguments import parse
 from casty.monitoring.report import Report
 from casty.testing import Cluster
 from casty.testing.virtual_time import ADDRESS
-from tests.cli.test_report import cluster
+from tests.cli.statuses import cluster
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ import pytest
 
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
-from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, STABLE, NodeProcess, kv, node
 from tests.support import ROOT
+from tests.support.tls import authority
 
 pytestmark = pytest.mark.processes
 

@@ -22,7 +22,7 @@ from casty.cli.arguments import parse
 from casty.cli.output import format_text, say, warn
 from casty.monitoring.report import Report
 from casty.monitoring.tables import HEADER
-from tests.cli.test_report import answer, rows
+from tests.cli.statuses import answer, rows
 
 WIDTH = 80
 STYLE = re.compile(r"\x1b\[(?:0|1|31)m")

@@ -14,7 +14,7 @@ import casty
 from casty.testing import Cluster
 from tests.client.actors import seeds_of
 from tests.cluster.harness import node
-from tests.network.test_tls import authority
+from tests.support.tls import authority
 
 
 @pytest.mark.real_time

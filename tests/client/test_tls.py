@@ -11,7 +11,7 @@ import pytest
 import casty
 from tests.client.actors import Add, Counter, setup
 from tests.cluster.harness import CLUSTER, node
-from tests.network.test_tls import authority
+from tests.support.tls import authority
 
 pytestmark = pytest.mark.real_time
 

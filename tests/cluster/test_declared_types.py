@@ -36,8 +36,8 @@ from casty import (
 from casty.serialization.packing import array_of_packed, extension, pack, record_of_packed
 from casty.testing import Cluster
 from tests.cluster.harness import BOUND, CLUSTER, node
-from tests.network.test_tls import authority
 from tests.replicated.inside import RawClient
+from tests.support.tls import authority
 
 SETTINGS = f"{__name__}:Settings"
 

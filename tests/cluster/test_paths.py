@@ -18,8 +18,8 @@ from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.cluster.harness import until
 from tests.network.inside import node_of
-from tests.network.test_tls import authority
 from tests.support import ROOT
+from tests.support.tls import authority
 
 
 class Given:

@@ -20,9 +20,9 @@ from conformance.run_result import Exit, Run
 from conformance.suite.runner import run_case
 from conformance.trace.invariants import INVARIANTS
 from conformance.wire.message import encode, message
+from tests.conformance.findings import ended, findings, reports
 from tests.conformance.nodes import ignore_lag, play, settings_for
 from tests.conformance.script import Script
-from tests.conformance.test_summary import ended, findings, reports
 from tests.conformance.traces import formed
 from tests.support import ROOT
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import re
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,33 +18,16 @@ from conformance.harness.env import CaseEnv
 from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, Outcome, SetupStep, State
 from conformance.report.compare import table
-from conformance.report.console import Console
-from conformance.report.page import page
-from conformance.report.results import badge, coverage_in, read_results, results
+from conformance.report.results import badge, read_results
 from conformance.report.safety import PROPERTIES
-from conformance.run_result import Exit, Run
+from conformance.run_result import Exit
 from conformance.suite.selection import select
 from conformance.trace.invariants import INVARIANTS
 from conformance.trace.record import Marked
-from tests.conformance.nodes import ignore_lag, play, settings_for
-from tests.conformance.pages import Outline
+from tests.conformance.findings import ended, findings, graded, reports
+from tests.conformance.nodes import ignore_lag, play
 
 SHOULD_CASE = next(id for id, case in load().items() if case.level is Level.STRICT and not case.capabilities)
-
-
-def ended(id: str, state: State = State.FAIL, **fields: Any) -> Outcome:
-    return Outcome(id, state, 0.1, "5eed", **fields)
-
-
-def graded(outcomes: Sequence[Outcome], status: Exit = Exit.CONFORMS, **settings: Any) -> dict[str, Any]:
-    """Return the contents of `results.json` for a run with these outcomes and settings."""
-    return results(settings_for(["node"], Path(), **settings), Run([*outcomes]), status, load(), len(outcomes))
-
-
-def findings(outcome: Outcome) -> dict[str, str]:
-    """Return the verdicts FAIL and INCONCLUSIVE that `outcome` gives, by the name of the safety property."""
-    verdicts = {each["name"]: each["verdict"] for each in graded([outcome])["safety"]}
-    return {name: verdict for name, verdict in verdicts.items() if verdict in (State.FAIL, State.INCONCLUSIVE)}
 
 
 def all_passed(profile: str = "protocol", level: Level = Level.STRICT, **states: State) -> list[Outcome]:
@@ -55,20 +36,6 @@ def all_passed(profile: str = "protocol", level: Level = Level.STRICT, **states:
     return [
         ended(case.id, states.get(case.id.replace("-", "_"), State.PASS), answered_reads=1) for case in cases
     ]
-
-
-def reports(folder: Path, *outcomes: Outcome, status: Exit = Exit.FAILED, **settings: Any) -> tuple[str, str]:
-    """Return the console output and the HTML report for these outcomes."""
-    stream = io.StringIO()
-    console = Console(load(), len(outcomes), verbose=False, stream=stream)
-    for outcome in outcomes:
-        console.show(outcome)
-    found = graded(outcomes, status, **settings)
-    console.end(outcomes, coverage_in(found), 1.0, "the verdict", [])
-    html = page(found, folder)
-    outline = Outline(html)
-    assert all(reference[1:] in outline.ids for reference in outline.references)
-    return stream.getvalue(), html
 
 
 def test_properties_and_steps_cite_existing_rules() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
-from tests.project.test_docs import BLOCK, README, blocks
+from tests.project.documents import BLOCK, README, blocks
 from tests.support import DOCS
 
 pytestmark = pytest.mark.processes

@@ -15,10 +15,10 @@ from casty.cli.arguments import parse
 from casty.cli.main import main
 from casty.monitoring.alerts import command_line, connection_options
 from tests.cli import test_jobs as shop
-from tests.cli.test_actors import casty
+from tests.cli.events import casty
 from tests.cluster.harness import cluster
+from tests.monitoring.http_client import get
 from tests.monitoring.test_browse import wait_for_text
-from tests.monitoring.test_http import get
 
 HOSTILE = ["a b", "it's", "$(exit 1)`exit 1`;*", "-a", "--help", "é\u202e7'\\!$HOME", "\x1b[2J\n", "~", "#"]
 

@@ -18,8 +18,8 @@ from casty.metrics import Collector
 from casty.otel import Spans
 from casty.replicated.leader import client_writes
 from casty.testing import Cluster
-from tests.cli.test_actors import casty
-from tests.monitoring.test_metrics import scrape
+from tests.cli.events import casty
+from tests.monitoring.scraping import scrape
 from tests.replicated.execution.test_transactions import Secret
 from tests.replicated.leader.test_admission import fill
 from tests.replicated.scripts import ADD, COUNT, Context, Scripted, do, read

@@ -11,7 +11,7 @@ from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster
 from casty.types import LogPosition, NodeHealth
-from tests.monitoring.test_metrics import scrape
+from tests.monitoring.scraping import scrape
 from tests.network.inside import node_of
 from tests.raft_host.harness import Values, commit
 from tests.raft_host.inside import raft_host_of

@@ -22,14 +22,14 @@ from casty.monitoring.redaction import redact_report
 from casty.monitoring.report import Report
 from casty.testing import Cluster
 from casty.types import Lease
-from tests.cli import test_report
-from tests.cli.test_report import status_json
+from tests.cli import statuses
+from tests.cli.statuses import status_json
 from tests.cluster.harness import BOUND, node, until
-from tests.monitoring.test_metrics import scrape
-from tests.monitoring.test_redaction import KEY, paths_with_key
-from tests.network.test_tls import Authority, authority
+from tests.monitoring.redaction import KEY, paths_with_key
+from tests.monitoring.scraping import scrape
 from tests.replicated.inside import keep_format_4
 from tests.support.browser import page_at
+from tests.support.tls import Authority, authority
 
 LEASE_EXPIRY_SECONDS = 13
 
@@ -147,7 +147,7 @@ async def test_a_host_is_shown_as_leaving_while_its_actors_stop(cluster: Cluster
 
 def test_a_leader_of_version_0_4_reports_no_distributed_types() -> None:
     """The status report lists no distributed types if the leader runs Casty 0.4, which has no shard tables."""
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
     report = Report(nodes)
     assert (status_json(report)["distributed"], report.exit_status) == ({}, 0)
@@ -155,7 +155,7 @@ def test_a_leader_of_version_0_4_reports_no_distributed_types() -> None:
 
 
 def test_a_type_that_a_member_declares_without_getting_a_lease_is_unhosted() -> None:
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     nodes["n1"] |= {"shards": {}, "hosting": {}}
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
     assert status_json(Report(nodes))["distributed"]["room"]["unhosted"] == 256
@@ -177,7 +177,7 @@ COUNTS = maps(["shards", "actors", "is_leaving"], st.integers(0, 300) | st.boole
 @pytest.mark.extended
 @given(maps(["room", "a\u202eb"], maps(["n2", "h1"], COUNTS)), maps(["room"], COUNTS))
 def test_malformed_counts_from_a_peer_never_break_the_report(tables: object, hosting: object) -> None:
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     nodes["n1"]["shards"] = tables
     nodes["n2"]["hosting"] = hosting
     report = Report(nodes, hosting={"h1": hosting})

@@ -11,10 +11,8 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -23,35 +21,21 @@ from prometheus_client import CollectorRegistry, Counter, ProcessCollector
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from casty import Actor, Context, SystemStoppedError
+from casty import SystemStoppedError
 from casty.cli.node import notify
 from casty.metrics import Collector
 from casty.monitoring import exposition, http
-from casty.node.address import Address, parse_address
+from casty.node.address import parse_address
 from casty.runtime.registry import Registry
 from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
+from tests.monitoring.http_client import Stuck, get, request
 from tests.network.inside import node_of
 from tests.processes import nodes as processes
 from tests.replicated import scripts
 from tests.support.browser import page_at
 from tests.support.steady_loop import use_steady_wall_clock
-
-
-async def request(address: Address, data: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(*address)
-    with closing(writer):
-        writer.write(data)
-        try:
-            return await within(reader.read())
-        except ConnectionError:
-            return b""
-
-
-async def get(address: Address, path: str, method: str = "GET") -> tuple[int, str]:
-    answer = await request(address, f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-    return int(answer.split()[1]), answer.partition(b"\r\n\r\n")[2].decode()
 
 
 @pytest.mark.real_time
@@ -86,11 +70,6 @@ async def test_the_port_answers_only_for_its_own_names() -> None:
         assert (await request(port, twice)).split()[1] == b"400"
 
 
-class Stuck(Actor[Any]):
-    async def receive(self, msg: asyncio.Event, ctx: Context[Any]) -> None:
-        await msg.wait()
-
-
 @pytest.mark.event_loops
 async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Path) -> None:
     system = node(size=1, node_id="n1", persistence_dir=tmp_path)
@@ -116,7 +95,7 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
         for _ in range(3):
             await stuck.send(release)
         status = json.loads((await get(port, "/status"))[1])
-        assert status["mailboxes"] == [{"class": f"{__name__}.Stuck", "messages": 2}]
+        assert status["mailboxes"] == [{"class": f"{Stuck.__module__}.Stuck", "messages": 2}]
         ending = asyncio.create_task(system.shutdown())
         assert await get(port, "/readyz") == (503, "it is shutting down\n")
         assert await get(port, "/livez") == (200, "ok\n")

@@ -21,13 +21,13 @@ from casty.monitoring.report import Report
 from casty.replicated.leader.pipeline import Pipeline
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
-from tests.cli import test_report
-from tests.cli.test_actors import casty as run_command
+from tests.cli import statuses
+from tests.cli.events import casty as run_command
 from tests.cluster.harness import BOUND, node, until
+from tests.monitoring.http_client import get
+from tests.monitoring.redaction import KEY, PATHS, assert_key_needs_browsing
+from tests.monitoring.scraping import scrape
 from tests.monitoring.test_hosts import COUNTS, maps
-from tests.monitoring.test_http import get
-from tests.monitoring.test_metrics import scrape
-from tests.monitoring.test_redaction import KEY, PATHS, assert_key_needs_browsing
 from tests.replicated.inside import engine_of
 from tests.replicated.upgrades.test_compatibility_check import NODES, Deploy
 from tests.support.browser import page_at
@@ -193,7 +193,7 @@ async def test_a_deploy_does_not_wait_for_an_index_that_needs_an_upgraded_leader
 
 @pytest.mark.parametrize(("state", "can_continue"), [("building", False), ("complete", True)])
 def test_a_deploy_waits_for_a_running_build_which_is_not_a_failure(state: str, can_continue: bool) -> None:
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     for node_id in ("n1", "n2"):
         nodes[node_id]["indexes"] = [{"name": "user.by_email", "state": state}]
     report = Report(nodes)
@@ -204,7 +204,7 @@ def test_a_deploy_waits_for_a_running_build_which_is_not_a_failure(state: str, c
 
 
 def test_a_deploy_does_not_wait_for_a_leader_of_version_0_4() -> None:
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     nodes["n2"]["indexes"] = [{"name": "user.by_email", "state": "waiting"}]
     assert Report(nodes).can_continue_deploy("n2")
 
@@ -215,7 +215,7 @@ FIELDS = ["name", "state", "percent", "done", "total", "actor", "reason"]
 @pytest.mark.extended
 @given(maps(FIELDS, COUNTS))
 def test_malformed_indexes_from_a_peer_never_break_the_report(junk: Any) -> None:
-    nodes = test_report.cluster("n1", "n2", "n3")
+    nodes = statuses.cluster("n1", "n2", "n3")
     valid = {"name": "a\u202eb", "state": "stuck"}
     nodes["n1"]["indexes"] = [junk, valid | junk if isinstance(junk, dict) else valid]
     nodes["n2"]["indexes"] = junk

@@ -33,17 +33,7 @@ from casty.metrics import Collector
 from casty.monitoring.metrics import METRICS
 from casty.testing import Cluster
 from tests.cluster.harness import until
-
-
-def scrape(collector: Collector) -> dict[str, float]:
-    """Return all samples, keyed by the metric name and its label values, separated by spaces."""
-    return {
-        " ".join([sample.name.removeprefix("casty_"), *sample.labels.values()]).replace(f"{__name__}.", ""): (
-            sample.value
-        )
-        for family in collector.collect()
-        for sample in family.samples
-    }
+from tests.monitoring import scraping
 
 
 class Worker(Actor[Any]):
@@ -61,6 +51,11 @@ class Worker(Actor[Any]):
         if msg == "fail":
             raise ValueError(msg)
         ctx.reply(None)
+
+
+def scrape(collector: Collector) -> dict[str, float]:
+    """Return all samples, with this module's name removed from the labels that name a class."""
+    return {name.replace(f"{__name__}.", ""): value for name, value in scraping.scrape(collector).items()}
 
 
 @pytest.mark.parametrize("has_tracing", [False, True])

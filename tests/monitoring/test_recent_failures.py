@@ -45,8 +45,8 @@ from casty.runtime.failure_log import (
 )
 from casty.serialization.packing import pack
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, others
+from tests.monitoring.http_client import get
 from tests.monitoring.test_browse import HOSTILE, view, wait_for_text
-from tests.monitoring.test_http import get
 from tests.monitoring.test_traffic import Room
 from tests.network.inside import node_of
 from tests.replicated.admin.test_erasure import casty_erase

@@ -16,19 +16,13 @@ from playwright.async_api import expect
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
 from casty.monitoring.redaction import redact_status
 from casty.monitoring.report import HIDDEN
-from casty.node.address import Address
 from tests.cluster.harness import BOUND, node, until
-from tests.monitoring.test_http import Stuck, get, request
+from tests.monitoring.http_client import Stuck, get, request
+from tests.monitoring.redaction import KEY, PATHS, assert_key_needs_browsing, paths_with_key
 from tests.network.inside import node_of
 from tests.raft_host.inside import raft_host_of
 from tests.replicated.inside import engine_of
 from tests.support.browser import page_at
-
-KEY = "ann@example.com"
-PATHS = (
-    *("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/traffic"),
-    *("/browse?view=type&name=user", "/browse?view=failures"),
-)
 
 
 class User(ReplicatedActor[str]):
@@ -55,21 +49,6 @@ def member(directory: Path, actor_class: type[ReplicatedActor[Any]]) -> Distribu
     system = node(size=1, node_id="n1", persistence_dir=directory)
     system.replicate("user", actor_class)
     return system
-
-
-async def paths_with_key(port: Address) -> set[str]:
-    answers = {path: await get(port, path) for path in PATHS}
-    assert all(status != 500 for status, _ in answers.values())
-    return {path.partition("?")[0] for path, (_, body) in answers.items() if KEY in body}
-
-
-async def assert_key_needs_browsing(system: DistributedActorSystem, paths: set[str]) -> None:
-    """Assert that the actor key `KEY` appears on at least the URL `paths` if served with `browse=True`.
-
-    Without that option, it must appear on no page.
-    """
-    assert await paths_with_key(await system.serve_http(0, browse=True)) >= paths
-    assert await paths_with_key(await system.serve_http(0)) == set()
 
 
 @pytest.mark.real_time

@@ -10,7 +10,7 @@ import pytest
 
 from casty.replicated.execution import actor_stats
 from casty.testing import Cluster
-from tests.cli.test_actors import casty
+from tests.cli.events import casty
 from tests.replicated.inside import engine_of
 from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
 

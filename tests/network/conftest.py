@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.network.test_tls import Authority, authority
+from tests.support.tls import Authority, authority
 
 
 @pytest.fixture

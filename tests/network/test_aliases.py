@@ -7,7 +7,7 @@ import pytest
 from casty.raft.types import NodeId
 from tests.cluster.harness import client, dialled, meshed, until
 from tests.network.inside import address_book_of
-from tests.network.test_dialling import fake_dns
+from tests.network.unreachable import fake_dns
 from tests.support.peers import Listener, peer_of
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,46 +16,10 @@ from casty.network import mesh as mesh_module
 from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
 from casty.node.address import Address
 from tests.cluster.harness import client, free_port, meshed, until, within
-from tests.network.test_tls import Authority, authority, wait_for_failed_dials
+from tests.network.unreachable import black_hole, fake_dns, listening
+from tests.support.tls import Authority, authority, wait_for_failed_dials
 
 on_linux = pytest.mark.needs("loopback")
-
-
-def fake_dns(monkeypatch: pytest.MonkeyPatch, name: str, *hosts: str) -> None:
-    """Make `socket.getaddrinfo` resolve `name` to `hosts`, in that order."""
-    found = socket.getaddrinfo
-
-    def lookup(host: str, port: int, *args: Any, **kwargs: Any) -> Any:
-        if host != name:
-            return found(host, port, *args, **kwargs)
-        return [entry for each in hosts for entry in found(each, port, *args, **kwargs)]
-
-    monkeypatch.setattr(socket, "getaddrinfo", lookup)
-
-
-@contextlib.contextmanager
-def listening(host: str, port: int, backlog: int = 8) -> Iterator[socket.socket]:
-    """Open a listening socket that never accepts a connection."""
-    with socket.socket() as there:
-        there.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        there.bind((host, port))
-        there.listen(backlog)
-        yield there
-
-
-@contextlib.contextmanager
-def black_hole(host: str, port: int) -> Iterator[None]:
-    """Make connection attempts to the address hang, by filling the backlog of a listening socket."""
-    with listening(host, port, 0), contextlib.ExitStack() as stack:
-        for _ in range(16):
-            sock = stack.enter_context(socket.socket())
-            sock.settimeout(0.3)
-            try:
-                sock.connect((host, port))
-            except TimeoutError:
-                yield
-                return
-        raise AssertionError("the queue never got full")
 
 
 @pytest.mark.event_loops

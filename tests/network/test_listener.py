@@ -23,9 +23,9 @@ from casty.network.listener import Listener
 from casty.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
 from tests.network.inside import mesh_of, routes_of
-from tests.network.test_dialling import fake_dns
-from tests.network.test_tls import authority
+from tests.network.unreachable import fake_dns
 from tests.support.peers import peer_of
+from tests.support.tls import authority
 
 pytestmark = pytest.mark.event_loops
 

@@ -29,7 +29,7 @@ from tests.cluster.harness import (
     within,
 )
 from tests.network.inside import routes_of
-from tests.network.test_dialling import black_hole
+from tests.network.unreachable import black_hole
 from tests.raft_host.inside import core_of, raft_host_of
 from tests.support.peers import Listener, frame, peer_of
 from tests.support.servers import StreamServer

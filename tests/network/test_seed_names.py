@@ -9,8 +9,8 @@ import pytest
 import casty
 from casty.cli.main import main
 from tests.cluster.harness import client, free_port, meshed, node, until, within
-from tests.network.test_dialling import fake_dns
-from tests.network.test_tls import Authority
+from tests.network.unreachable import fake_dns
+from tests.support.tls import Authority
 
 pytestmark = [pytest.mark.needs("loopback"), pytest.mark.extended, pytest.mark.real_time]
 

@@ -9,7 +9,7 @@ import pytest
 import tickets
 import visits
 from tests.cluster.harness import cluster
-from tests.project.test_docs import BLOCK, blocks, namespace
+from tests.project.documents import BLOCK, blocks, namespace
 from tests.support import DOCS
 
 PAGE = (DOCS / "guides" / "clients.md").read_text()

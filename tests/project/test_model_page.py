@@ -20,7 +20,7 @@ import casty
 from casty import Client, DistributedActorSystem, DuplicateError, NotPermittedError, ReplicatedActor
 from casty.cli.admin.backup import back_up
 from casty.testing import Cluster, run
-from tests.project.test_docs import blocks, namespace
+from tests.project.documents import blocks, namespace
 from tests.support import DOCS
 
 pytestmark = pytest.mark.extended

@@ -18,7 +18,7 @@ from casty import (
     IdempotencyKeyReusedError,
 )
 from casty.testing import Cluster, run
-from tests.project.test_docs import GUIDE, blocks, namespace
+from tests.project.documents import GUIDE, blocks, namespace
 
 type Test = Callable[[Cluster], Coroutine[Any, Any, None]]
 TESTS: dict[str, Test] = {}

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from casty import Actor, ActorSystem, Context, MailboxFullError, Request
-from tests.project.test_docs import GUIDE, blocks, namespace
+from tests.project.documents import GUIDE, blocks, namespace
 from tests.support import DOCS
 
 TESTS: dict[str, Callable[[], Awaitable[None]]] = {}

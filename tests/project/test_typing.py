@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project.test_docs import README, blocks
+from tests.project.documents import README, blocks
 from tests.support import ROOT
 
 PROGRAMS = ROOT / "tests" / "typing"

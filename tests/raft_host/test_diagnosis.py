@@ -18,10 +18,10 @@ from casty.raft_host.readiness import diagnosis
 from tests.cluster.harness import append as append_command
 from tests.cluster.harness import client, cluster, durable, meshed, node, until, within
 from tests.network.inside import mesh_of
-from tests.network.test_tls import authority
 from tests.raft.harness import Server
 from tests.raft.servers import fresh, member
 from tests.raft.shorthand import N1, N2, N3, N4, THREE, append, log, server
+from tests.support.tls import authority
 
 CLUSTER = Configuration(ClusterId(b"c" * 16), THREE)
 

@@ -29,10 +29,10 @@ from casty.replicated.protocol.shard_table import shard_of
 from casty.testing import Cluster
 from casty.types import DeadLetter, Lease
 from tests.cluster.harness import client, node
-from tests.network.test_tls import authority
 from tests.sharding.inside import status_of, tables_of, tell_built_in
 from tests.sharding.rooms import Journal, Note, Relay, Room, Where, host_of, room
 from tests.sharding.test_instances import Shelf, Watcher
+from tests.support.tls import authority
 
 ROOM = partial(Room, journal=Journal())
 

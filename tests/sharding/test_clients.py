@@ -37,11 +37,11 @@ from casty.network import admission
 from casty.testing import Cluster
 from casty.types import DeadLetter, Lease
 from tests.cluster.harness import node
-from tests.network.test_tls import authority
 from tests.sharding.inside import ask_relay, host_like_0_5, lead_like_0_5, relayed_call_count
 from tests.sharding.rooms import Journal, Note, Room, host_of, request_id
 from tests.sharding.test_calls import Undeclared
 from tests.support import seeds
+from tests.support.tls import authority
 
 
 @dataclass(frozen=True)

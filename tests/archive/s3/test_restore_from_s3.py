@@ -9,7 +9,7 @@ import pytest
 from casty.archive import chains
 from casty.archive.bucket import open_bucket
 from casty.cli.main import main
-from tests.archive.test_restore import History, until
+from tests.archive.restoring import History, until
 
 pytestmark = [pytest.mark.real_time, pytest.mark.slow]
 

@@ -18,7 +18,7 @@ from casty.errors import ChangeRefusedError
 from casty.replicated.indexes import manager
 from casty.replicated.leader.pipeline import Pipeline
 from casty.testing import Cluster
-from tests.cli.test_actors import casty as command
+from tests.cli.events import casty as command
 from tests.processes.nodes import ALONE, BOUND
 from tests.processes.nodes import node as process
 from tests.replicated.indexes.people import (

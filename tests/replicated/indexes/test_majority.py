@@ -19,7 +19,7 @@ from casty.replicated.store.index_keys import IndexKeys, IndexState
 from casty.serialization.packing import pack, unpack
 from casty.testing import Cluster
 from casty.wire.member_schema import ClassSchema, Schema
-from tests.cli.test_actors import casty as command
+from tests.cli.events import casty as command
 from tests.replicated.indexes.people import Person, SharingPerson, UniquePerson, status, update
 from tests.replicated.inside import store_of
 

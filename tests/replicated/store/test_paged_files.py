@@ -10,7 +10,7 @@ from casty import DiskFullError, DistributedActorSystem
 from casty.monitoring.browse import StoreBrowser
 from casty.replicated.store.keys import ACTORS, CHANGES
 from casty.testing import Cluster
-from tests.cli.test_actors import casty
+from tests.cli.events import casty
 from tests.raft_host.inside import raft_host_of
 from tests.raft_host.members.test_disk_quota import leave_free
 from tests.replicated.admin.test_erasure import SECRET, casty_erase, holders, setup
