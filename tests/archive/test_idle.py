@@ -88,7 +88,7 @@ async def test_renewals_are_deferred_but_never_omitted(
     """
     if trigger == "many entries":
         monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 20)
-    kept_entries = 30 if trigger == "few kept entries" else 5000
+    kept_entries = 100 if trigger == "few kept entries" else 5000
     system = await cluster.start(1, setup_notes, archive=URL, kept_entries=kept_entries)
     await asyncio.sleep(2)
     await hold_lease(cluster)
