@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from argparse import Namespace
 from typing import Any
 
+from casty.cli.admin.status import render_status
 from casty.monitoring.report import Report
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
@@ -47,4 +49,4 @@ def cluster(*names: str, members: list[list[Any]] | None = None, **away: None) -
 
 def status_json(report: Report) -> Any:
     """Return what a script reads from `casty status --json`."""
-    return json.loads(json.dumps(report.summary(), default=bytes.hex))
+    return json.loads(render_status(report, Namespace(json=True)))

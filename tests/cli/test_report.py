@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from casty.monitoring.alerts import Severity
 from casty.monitoring.diagnosis import alerts, conclusions
 from casty.monitoring.redaction import redact_report
 from casty.monitoring.report import Report, State
-from tests.cli.statuses import answer, cluster, rows
+from tests.cli.statuses import answer, cluster, rows, status_json
 
 
 def text(report: Report) -> str:
@@ -302,3 +303,9 @@ def test_report_omits_an_unreachable_node_known_only_from_a_stale_configuration(
     report = Report({**cluster("n1", "n2"), "n3": answer("n3", rows("n3", "n4"), None, term=2), "n4": None})
     assert [line.split()[0] for line in table(report)] == ["NODE", "n1", "n2", "n3"]
     assert "n4" not in text(report)
+
+
+def test_json_output_converts_keys_and_values_that_json_lacks() -> None:
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n2"][b"\xff"] = [{b"\x01": b"\x02", (1, 2): Decimal("1.5")}]
+    assert status_json(Report(nodes))["nodes"]["n2"]["ff"] == [{"01": "02", "(1, 2)": "1.5"}]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import math
 import sys
 import time
@@ -21,6 +20,7 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring.diagnosis import archive_summary, conclusions, several_clusters
 from casty.monitoring.indexes import BuildState
+from casty.monitoring.json_output import to_json
 from casty.monitoring.report import Report
 from casty.monitoring.survey import survey
 from casty.monitoring.tables import host_rows, index_rows, rows
@@ -79,7 +79,7 @@ def format_report(report: Report, options: str, stream: TextIO | None = None) ->
 def render_status(report: Report, arguments: argparse.Namespace) -> str:
     """Format a status report as text or JSON, as the command line requests."""
     if arguments.json:
-        return json.dumps(report.summary(), default=bytes.hex)
+        return to_json(report.summary())
     return format_report(report, arguments.options)
 
 
