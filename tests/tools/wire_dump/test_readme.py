@@ -1,4 +1,4 @@
-"""Every command in the wire-dump README runs and prints the output shown."""
+"""Every wire-dump command in its own README and the main one runs and prints the output shown."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ import sys
 
 import pytest
 
+from tests.project.documents import README
 from tests.support import ROOT
 from wire_dump.arguments import COMMANDS
 
 PAGE = (ROOT / "tools" / "wire_dump" / "README.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL)
+[MAIN_BLOCK] = re.findall(r"```console\n(\$ \./tools/wire-dump.*?)```", README, re.DOTALL)
 EXAMPLES = [
-    (found[1], found[2]) for block in BLOCKS for found in re.finditer(r"\$ (.*)\n((?:(?!\$ ).*\n)*)", block)
+    (found[1], found[2])
+    for block in [*BLOCKS, MAIN_BLOCK]
+    for found in re.finditer(r"\$ (.*)\n((?:(?!\$ ).*\n)*)", block)
 ]
 
 
@@ -25,7 +29,7 @@ def test_every_example_prints_the_output_on_the_page(command: str, output: str) 
     """Each example is run in a shell from the root of the checkout."""
     tool = f"{shlex.quote(sys.executable)} tools/wire-dump"
     done = subprocess.run(
-        command.replace("tools/wire-dump", tool, 1),
+        command.removeprefix("./").replace("tools/wire-dump", tool, 1),
         shell=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
