@@ -116,6 +116,19 @@ async def test_renewals_are_deferred_but_never_omitted(
     assert all(later.previous == earlier.revision for earlier, later in pairwise(batches))
 
 
+async def test_renewals_are_not_deferred_if_compaction_would_drop_them(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-124] `kept_entries` is below the smallest number of entries that is uploaded early."""
+    await cluster.start(1, setup_notes, archive=URL, kept_entries=2)
+    await asyncio.sleep(2)
+    await hold_lease(cluster)
+    await asyncio.sleep(11)
+    stored = set(bucket.objects)
+    await asyncio.sleep(11)
+    assert set(bucket.objects) > stored
+
+
 @pytest.mark.extended
 async def test_renewals_make_no_daily_chain_due(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
