@@ -199,7 +199,7 @@ def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], st
     ("revoked", "lacking"), [(["a"], []), ([], ["n2"]), (["a", "b"], ["n1"]), (["b"], ["n1", "n2"])]
 )
 def test_members_that_lack_a_revocation_are_reported(revoked: list[str], lacking: list[str]) -> None:
-    """n3 runs 0.6, which does not report its revocations."""
+    """n3 reports no list of revocations, so it is not compared."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n1"]["revoked"] = ["a"]
     nodes["n2"]["revoked"] = revoked

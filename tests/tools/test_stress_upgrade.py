@@ -43,26 +43,20 @@ def repository(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("version", [Version(0, 9, 0), Version(0, 10, 7), Version(0, 11, 0)], ids=str)
+@pytest.mark.parametrize("version", [Version(1, 9, 0), Version(1, 10, 7), Version(1, 11, 0)], ids=str)
 def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> None:
-    assert revisions.refusal(version, Version(0, 10, 1)) is None
-
-
-def test_0_6_and_1_0_are_adjacent() -> None:
-    assert revisions.refusal(Version(0, 6, 2), Version(1, 0, 0)) is None
-    assert revisions.refusal(Version(1, 0, 1), Version(0, 6, 0)) is None
+    assert revisions.refusal(version, Version(1, 10, 1)) is None
 
 
 @pytest.mark.parametrize(
     ("version", "checkout", "reason"),
     [
-        (Version(0, 5, 9), Version(0, 6, 0), "from 0.6.0 on"),
-        (Version(0, 6, 0, is_release=False, suffix="rc1"), Version(0, 6, 0), "from 0.6.0 on"),
-        (Version(0, 6, 9), Version(0, 8, 0), "adjacent minor version"),
-        (Version(0, 8, 0), Version(0, 6, 0), "adjacent minor version"),
-        (Version(0, 6, 0), Version(1, 1, 0), "adjacent minor version"),
-        (Version(0, 6, 0), Version(2, 0, 0), "adjacent minor version"),
-        (Version(0, 6, 0), Version(1, 6, 0), "adjacent minor version"),
+        (Version(0, 6, 9), Version(1, 0, 0), "from 1.0.0 on"),
+        (Version(1, 0, 0, is_release=False, suffix="rc1"), Version(1, 0, 0), "from 1.0.0 on"),
+        (Version(1, 0, 9), Version(1, 2, 0), "adjacent minor version"),
+        (Version(1, 2, 0), Version(1, 0, 0), "adjacent minor version"),
+        (Version(1, 0, 0), Version(2, 0, 0), "adjacent minor version"),
+        (Version(1, 0, 0), Version(2, 1, 0), "adjacent minor version"),
     ],
     ids=str,
 )
@@ -73,9 +67,9 @@ def test_other_versions_are_refused(version: Version, checkout: Version, reason:
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["HEAD^"], "HEAD^ is Casty 0.5.0, but rolling upgrades are supported only from 0.6.0 on"),
+        (["HEAD^"], "HEAD^ is Casty 0.6.0, but rolling upgrades are supported only from 1.0.0 on"),
         (["missing"], "missing is not a commit"),
-        ([], "no release in the history can share a cluster with 0.6.1.dev0"),
+        ([], "no release in the history can share a cluster with 1.0.1.dev0"),
     ],
 )
 def test_the_command_explains_a_refusal(
@@ -85,8 +79,8 @@ def test_the_command_explains_a_refusal(
     arguments: list[str],
     reason: str,
 ) -> None:
-    commit(repository, "0.5.0")
-    commit(repository, "0.6.1.dev0")
+    commit(repository, "0.6.0")
+    commit(repository, "1.0.1.dev0")
     monkeypatch.setattr(upgrade, "CHECKOUT", repository)
     with pytest.raises(SystemExit, match="2"):
         cli.parse(["upgrade", *arguments])
@@ -94,27 +88,27 @@ def test_the_command_explains_a_refusal(
 
 
 def test_the_default_is_the_commit_that_set_the_newest_release(repository: Path) -> None:
-    commit(repository, "0.6.0")
-    release = commit(repository, "0.6.1")
-    commit(repository, "0.6.1", "  # an edit that keeps the version")
-    commit(repository, "0.7.0.dev0")
+    commit(repository, "1.0.0")
+    release = commit(repository, "1.0.1")
+    commit(repository, "1.0.1", "  # an edit that keeps the version")
+    commit(repository, "1.1.0.dev0")
     assert revisions.newest_release(repository).commit == release
 
 
 def test_the_start_of_a_shallow_clone_is_not_a_release(repository: Path, tmp_path: Path) -> None:
-    commit(repository, "0.6.0")
-    commit(repository, "0.6.0", "  # a later commit")
+    commit(repository, "1.0.0")
+    commit(repository, "1.0.0", "  # a later commit")
     git(tmp_path, "clone", "--depth=1", repository.as_uri(), "clone")
     with pytest.raises(RevisionError, match="git fetch --unshallow"):
         revisions.newest_release(tmp_path / "clone")
 
 
 def test_an_uncommitted_change_makes_the_trees_differ(repository: Path, tmp_path: Path) -> None:
-    commit(repository, "0.6.0")
+    commit(repository, "1.0.0")
     exported = tmp_path / "exported"
     revisions.export(repository, revisions.resolve(repository, "HEAD"), exported)
     assert not revisions.changed_modules(exported, repository)
-    (repository / revisions.VERSION_FILE).write_text('__version__ = "0.6.1"\n')
+    (repository / revisions.VERSION_FILE).write_text('__version__ = "1.0.1"\n')
     assert revisions.changed_modules(exported, repository) == {Path(revisions.VERSION_FILE)}
 
 

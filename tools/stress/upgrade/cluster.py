@@ -145,7 +145,7 @@ class Cluster(Processes):
         name = f"restored-{version}"
         directory = str(self._nodes.folder / name)
         await self._certificates(version, "issue", "--member", name)
-        await self._backup(version, "verify", str(self._archive))
+        await self._casty(version, "backup", "verify", str(self._archive))
         await self._casty(version, "restore", str(self._archive), directory, "--node-id", name)
         await self._start(name, version, "member", **self._member_settings(name, version))
         await self._wait_until_ready(name)

@@ -30,7 +30,7 @@ class Embedded(Processes):
         await self._call(NAME, "snapshot")
         statements = await self._transfer(replies)
         backup = str(self._nodes.folder / "embedded.casty")
-        await self._backup("old", "create", backup, "--seeds", self._nodes.running[NAME].listen)
+        await self._casty("old", "backup", "create", backup, "--seeds", self._nodes.running[NAME].listen)
         backed_up_replies = replies.copy()
         backed_up_statements = statements
         await self._stop(NAME)

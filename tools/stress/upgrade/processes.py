@@ -107,26 +107,9 @@ class Processes:
         statements: list[Statement] = pickle.loads(path.read_bytes())
         return statements
 
-    async def _backup(self, version: str, verb: str, *arguments: str) -> None:
-        """Run `casty backup create` or `casty backup verify` in a version's own syntax."""
-        if self._has_verbs(version):
-            words = [verb]
-        else:
-            words = [] if verb == "create" else [f"--{verb}"]
-        await self._casty(version, "backup", *words, *arguments)
-
     async def _certificates(self, version: str, verb: str, *arguments: str) -> None:
-        """Run `casty certificates issue` or `casty certificates revoke` in a version's own syntax."""
-        directory = str(self._tls_directory)
-        if self._has_verbs(version):
-            words = [verb, directory]
-        else:
-            words = [directory] if verb == "issue" else [directory, f"--{verb}"]
-        await self._casty(version, "certificates", *words, *arguments)
-
-    def _has_verbs(self, version: str) -> bool:
-        # Revisions between two releases share a version number, so look for the module that came with verbs.
-        return (self._trees[version] / "casty/cli/old_forms.py").exists()
+        """Run a version's `casty certificates issue` or `casty certificates revoke`."""
+        await self._casty(version, "certificates", verb, str(self._tls_directory), *arguments)
 
     async def _casty(self, version: str, *arguments: str) -> None:
         """Run a version's `casty` command. Raise CommandError if it fails."""

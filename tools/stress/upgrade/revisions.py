@@ -33,10 +33,7 @@ class Version:
         return f"{self.major}.{self.minor}.{self.patch}{self.suffix}"
 
 
-FIRST_COVERED: Final = Version(0, 6, 0)
-
-ADJACENT_ACROSS_MAJORS: Final = {((0, 6), (1, 0))}
-"""The last minor version of each major version, paired with its successor."""
+FIRST_COVERED: Final = Version(1, 0, 0)
 
 
 @dataclass(frozen=True)
@@ -110,10 +107,7 @@ def changed_modules(first: Path, second: Path) -> set[Path]:
 
 
 def _is_same_or_adjacent(first: Version, second: Version) -> bool:
-    old, new = sorted([first, second])
-    if old.major == new.major:
-        return new.minor - old.minor <= 1
-    return ((old.major, old.minor), (new.major, new.minor)) in ADJACENT_ACROSS_MAJORS
+    return first.major == second.major and abs(first.minor - second.minor) <= 1
 
 
 def _modules(tree: Path) -> set[tuple[Path, bytes]]:

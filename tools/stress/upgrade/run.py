@@ -1,6 +1,6 @@
 """Upgrade a cluster from a git revision to the checkout, roll it back, and upgrade it for good.
 
-The compatibility policy must cover the revision: 0.6.0 or later, with the same minor version as the checkout
+The compatibility policy must cover the revision: 1.0.0 or later, with the same minor version as the checkout
 or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The checkout
 includes uncommitted changes.
 
