@@ -23,6 +23,7 @@ from casty.cluster.system import parts_of
 from casty.raft.types import NodeId
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.replicated.indexes.status import describe_indexes
+from casty.replicated.leader.name_collisions import actor_groups, member_groups
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots
 from casty.testing import check_backup
@@ -414,6 +415,31 @@ async def test_a_checkpoint_of_the_compatibility_check_neither_hides_nor_invents
         status = parts_of(system).engine.check.status()
         assert status["is_done"]
         assert status["unreadable"] == unreadable
+
+
+since_1_1 = pytest.mark.parametrize("saved", since(Release(1, 1)), ids=str, indirect=True)
+
+
+@since_1_1
+async def test_failed_waits_for_the_deadline_of_an_exited_workers_thread(saved: Saved) -> None:
+    """[JOB-4] The deadline is 40 seconds after the data was saved."""
+    async with saved.start() as system:
+        await saved.resume(system)
+        await system.ref("cart/exited").ask("interrupt")
+        await asyncio.sleep(30)
+        assert await events(system, "cart/exited") == []
+        await asyncio.sleep(20)
+        assert await events(system, "cart/exited") == ["failed: the job was cancelled"]
+
+
+@since_1_1
+async def test_a_collision_with_a_sent_class_does_not_apply_to_states(saved: Saved) -> None:
+    """[VALUE-11]"""
+    name = f"{Size.__module__}:Size"
+    async with saved.start() as system:
+        data = store_of(system).data
+        assert ["billing:Size", name] in [sorted(group) for group in member_groups(data, name)]
+        assert not any("billing:Size" in group for group in actor_groups(data, name))
 
 
 def test_the_current_release_has_fixtures() -> None:

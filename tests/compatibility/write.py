@@ -16,7 +16,7 @@ from contextlib import suppress
 import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility import write_since_0_5, write_since_0_6
+from tests.compatibility import write_since_0_5, write_since_0_6, write_since_1_1
 from tests.compatibility.releases import CURRENT, read_directory, write_zip
 from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli
 
@@ -97,6 +97,10 @@ async def main() -> None:
     for key in ("kept", "kept", "back"):
         await system.ref(f"feed/{key}").ask("add")
     await write_since_0_5.write_other_products(system)
+
+    await asyncio.sleep(BACKUP_TIME - 60 - cluster.now.timestamp())
+    await write_since_1_1.write_collision_with_sent_class(cluster, system)
+    await write_since_1_1.write_job_of_exited_worker(cluster, system)
 
     await asyncio.sleep(BACKUP_TIME - 40 - cluster.now.timestamp())
     await write_jobs(cluster, system)
