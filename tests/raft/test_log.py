@@ -180,7 +180,7 @@ def test_a_batch_costs_no_more_in_a_long_log() -> None:
 
 @pytest.mark.parametrize("batch", [1, 7])
 def test_number_of_entries_in_memory_is_bounded(monkeypatch: pytest.MonkeyPatch, batch: int) -> None:
-    """A log that has no limit on its bytes keeps every entry."""
+    """[SNAP-13] Only a log that can evict entries is bounded. One without a limit in bytes keeps them all."""
     monkeypatch.setattr("casty.raft.log.MEMORY_ENTRIES_MAX", 20)
     on_disk = Log(memory_bytes_max=1 << 20)
     in_memory = Log()

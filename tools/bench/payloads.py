@@ -22,7 +22,7 @@ _WORDS: Final = [
     "our",
     "café",
     "in",
-    "München",
+    "Görlitz",
     "today",
     "and",
     "should",
