@@ -83,6 +83,9 @@ def partial_hints_of(owner: Callable[..., object]) -> dict[str, list[object]]:
 
 def resolve_in(cls: type, annotation: object) -> object:
     """Resolve an annotation of `cls` or of one of its bases. Return it unchanged if that is impossible."""
+    # These contain no forward reference. `isinstance` would trigger the import behind a lazy proxy.
+    if issubclass(type(annotation), (type, TypeVar)):
+        return annotation
     scope: _Scope = {}
     for definition in _definitions(cls):
         scope |= _scope_of(definition)

@@ -61,9 +61,14 @@ class Relocations:
 
     def local_collisions(self) -> dict[str, list[str]]:
         """Return the name collisions among this process's classes, by qualified name."""
-        names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
-        errors = find_collisions(self._movable_errors())
-        return find_collisions([*names, *(name for group in errors.values() for name in group)])
+        # A leader calls this on every tick, so the names are not grouped again.
+        groups = self._types.names()
+        collisions = {
+            qualname: sorted(group) for qualname, group in groups.items() if qualname and len(group) > 1
+        }
+        for qualname, errors in find_collisions(self._movable_errors()).items():
+            collisions[qualname] = sorted({*collisions.get(qualname, ()), *errors})
+        return collisions
 
     def _movable_errors(self) -> list[str]:
         """Return the wire names of the error classes that could have moved.
@@ -141,8 +146,8 @@ class ActorRelocations(Relocations):
     """
 
     def local_collisions(self) -> dict[str, list[str]]:
-        names = [name for group in super().local_collisions().values() for name in group]
-        return find_collisions(self._covered(names))
+        covered = {qualname: self._covered(group) for qualname, group in super().local_collisions().items()}
+        return {qualname: group for qualname, group in covered.items() if len(group) > 1}
 
     def _local_names(self, name: str) -> Collection[str]:
         return self._covered(super()._local_names(name))
