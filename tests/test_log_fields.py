@@ -158,6 +158,9 @@ async def test_log_record_fields_set_by_the_application_are_not_overwritten(
 @pytest.mark.extended
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
 @pytest.mark.parametrize("part", ["factory", "filter", "emit", "format"])
+@pytest.mark.slow_except(
+    "factory-ValueError", "filter-CancelledError", "emit-ValueError", "format-CancelledError"
+)
 async def test_logging_never_raises_into_casty(
     part: str,
     error: type[BaseException],

@@ -151,6 +151,7 @@ def payment(start: str) -> list[str]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
+@pytest.mark.slow_except("client")
 async def test_one_trace_covers_all_asks_sends_and_jobs_of_a_request(
     cluster: Cluster, traces: Traces, caller: str
 ) -> None:

@@ -218,6 +218,7 @@ def test_forged_store_is_refused_in_little_memory(
 
 
 @pytest.mark.parametrize("large", ["key", "value"])
+@pytest.mark.slow_except("value")
 def test_large_compressible_item_is_verified_and_restored_in_little_memory(large: str, tmp_path: Path) -> None:
     """A valid backup with a 40 MiB key or value is verified and restored in little memory.
 

@@ -45,6 +45,7 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow_except("0", "1")
 def test_status_works_when_seeds_are_aliases_of_the_node_addresses(seed: int) -> None:
     """[PEER-7] With seeds such as DNS names, a second connection to a node replaces the one that carried the
     request.
@@ -161,6 +162,7 @@ async def test_member_with_a_hanging_apply_callback_is_reported_as_stuck(
 
 
 @pytest.mark.parametrize(("duplicate_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
+@pytest.mark.slow_except("n2-n1")
 async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(
     cluster: Cluster, system: DistributedActorSystem, duplicate_of: str, seed: str
 ) -> None:

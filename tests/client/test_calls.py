@@ -261,6 +261,7 @@ async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client
 
 @pytest.mark.parametrize("is_node", [False, True])
 @pytest.mark.parametrize("dead", [1, 2])
+@pytest.mark.slow_except("1-False", "2-True")
 async def test_close_waits_for_a_failover_or_warns(
     cluster: Cluster, client: Client, caplog: pytest.LogCaptureFixture, dead: int, is_node: bool
 ) -> None:

@@ -53,6 +53,7 @@ async def test_clients_have_one_connection_and_are_not_peers(cluster: Cluster, f
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "hand over", "restart"])
+@pytest.mark.slow_except("kill", "partition", "hand over")
 async def test_each_call_takes_effect_once_when_the_leader_changes(
     cluster: Cluster, system: DistributedActorSystem, client: Client, fault: str
 ) -> None:
@@ -109,6 +110,7 @@ async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, clien
 
 @pytest.mark.parametrize("is_node", [False, True], ids=["client", "non-member node"])
 @pytest.mark.parametrize("survivors", [0, 1])
+@pytest.mark.slow_except("0-client", "1-non-member node")
 async def test_an_unreachable_leader_is_named_for_as_long_as_a_member_reports_it(
     cluster: Cluster, follower: str, is_node: bool, survivors: int
 ) -> None:
@@ -209,6 +211,7 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
 
 @pytest.mark.parametrize("kind", [Do, Read])
 @pytest.mark.parametrize(("size", "most"), [(1 << 20, 20), (1 << 16, 320)])
+@pytest.mark.slow_except("1048576-*-Do", "65536-*-Read")
 async def test_client_that_stops_reading_does_not_block_other_clients(
     cluster: Cluster,
     client: Client,

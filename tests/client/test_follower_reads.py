@@ -104,6 +104,7 @@ async def test_follower_answers_after_the_clients_earlier_sends(
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.slow_except("kill", "freeze", "applies nothing")
 async def test_bad_follower_delays_one_query_briefly(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:
@@ -129,6 +130,7 @@ async def test_bad_follower_delays_one_query_briefly(
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.slow_except("stop", "loses *")
 async def test_observer_leaves_a_bad_follower(
     cluster: Cluster, system: DistributedActorSystem, fault: str
 ) -> None:

@@ -118,6 +118,7 @@ async def stall_at_random(cluster: Cluster, random: Random) -> None:
 
 @pytest.mark.extended
 @seeds(4)
+@pytest.mark.slow_except("0")
 async def test_in_memory_cluster_survives_a_hasty_rolling_restart_with_stalls(
     cluster: Cluster, seed: int
 ) -> None:

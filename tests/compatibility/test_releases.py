@@ -87,10 +87,17 @@ class Saved(NamedTuple):
 
 
 def since(oldest: Release) -> list[Any]:
-    """Return the parameters of the `saved` fixture for `oldest` and all later releases."""
+    """Return the parameters of the `saved` fixture for `oldest` and all later releases.
+
+    `.ci/run` tests the oldest backup, and the previous release's data directory.
+    """
     releases = [release for release in RELEASES if release >= oldest]
     first, *others = [Saved(release, form) for release in releases for form in ("backup", "directory")]
-    return [first, *(pytest.param(saved, marks=pytest.mark.extended) for saved in others)]
+    parameters: list[Any] = [first]
+    for saved in others:
+        is_upgrade = saved == Saved(RELEASES[-2], "directory")
+        parameters.append(pytest.param(saved, marks=pytest.mark.extended if is_upgrade else pytest.mark.slow))
+    return parameters
 
 
 @pytest.fixture(params=since(Release(0, 3)), ids=str)

@@ -281,6 +281,7 @@ def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp
         (["--preload", "nothing"], 64, "conformance: --preload: cannot import nothing: ModuleNotFoundError"),
     ],
 )
+@pytest.mark.slow_except("options0-*", "options3-*")
 def test_a_run_says_what_it_preloads(options: list[str], status: int, said: str, tmp_path: Path) -> None:
     ended = conformance_run(tmp_path, ["E-01"], casty(), *options)
     assert (ended.status, said in ended.out + ended.err) == (status, True), ended

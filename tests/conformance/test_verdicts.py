@@ -257,6 +257,7 @@ sys.exit(conformance.cli.main())
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", ["1", "2"])
+@pytest.mark.slow_except("2")
 def test_fail_fast_ends_the_run_with_a_verdict(workers: str, tmp_path: Path) -> None:
     options = ("--fail-fast", "--repeat", "20", "--workers", workers)
     ended = conformance_run(tmp_path, ["E-06"], fake_node("always_grants"), *options)

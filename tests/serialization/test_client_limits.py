@@ -114,6 +114,7 @@ SLOW: dict[str, Callable[[], object]] = {
 @pytest.mark.extended
 @pytest.mark.parametrize("mode", [CodecMode.STATE, CodecMode.COMMAND, CodecMode.REPLY])
 @pytest.mark.parametrize("name", SLOW)
+@pytest.mark.slow_except("*.STATE", "NaN-*")
 def test_values_that_are_slow_to_decode_are_refused_from_clients_but_stay_readable(
     name: str, mode: CodecMode
 ) -> None:

@@ -207,6 +207,7 @@ async def test_a_stopping_leader_finishes_long_calls_and_returns_those_that_wait
 
 @pytest.mark.extended
 @seeds(3)
+@pytest.mark.slow_except("0")
 async def test_effects_are_true_and_calls_stay_in_order_through_failovers(cluster: Cluster, seed: int) -> None:
     """[ACTOR-132] SHARD-7: While leaders and hosts fail, a client's calls run at most once and in order.
 

@@ -110,6 +110,7 @@ async def seconds_to_stop(cluster: Cluster, name: str, delay: float = 0.0) -> fl
     ("members", "do_members_host", "host_delay"),
     [(1, False, 0.0), (3, False, 1.5), (3, True, 0.0), (5, False, 0.0)],
 )
+@pytest.mark.slow_except("1-*", "3-True-*")
 async def test_every_actor_saves_when_a_whole_deployment_stops(
     cluster: Cluster, members: int, do_members_host: bool, host_delay: float
 ) -> None:

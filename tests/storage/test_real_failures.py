@@ -54,6 +54,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", [4000, 4096, 5000])
 @pytest.mark.platforms("linux", "darwin", reason="needs RLIMIT_FSIZE")
+@pytest.mark.slow_except("4096")
 def test_full_disk_stops_the_storage_and_keeps_completed_writes(tmp_path: Path, limit: int) -> None:
     """[STORE-11] A full disk stops the storage with a clear error, whether or not the last write was partial.
 

@@ -108,6 +108,7 @@ def decode_or_fault(decode: Callable[[Frame], WireMessage], frame: Frame) -> Wir
 
 @pytest.mark.extended
 @seeds(2, "block")
+@pytest.mark.slow_except("0")
 def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) -> None:
     """[ERROR-3] [PAYLOAD-*] [VALUE-*] Whatever a peer sends, the decoder returns a message or raises a
     documented error.

@@ -199,6 +199,7 @@ async def walk(random: Random, covered: Counter[str]) -> None:
 
 @pytest.mark.extended
 @seeds(8)
+@pytest.mark.slow_except("0", "1")
 def test_store_callback_state_and_snapshots_match_a_model_of_the_log(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

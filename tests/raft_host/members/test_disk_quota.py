@@ -116,6 +116,7 @@ async def fill(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 14])
+@pytest.mark.slow_except("1")
 async def test_cluster_survives_full_disks_and_resumes_when_space_is_freed(cluster: Cluster, seed: int) -> None:
     """REQUEST-9, PERSIST-8: No node stops while the disks are full."""
     random, machines = Random(seed), Machines()
@@ -155,6 +156,7 @@ async def test_cluster_survives_full_disks_and_resumes_when_space_is_freed(clust
 
 
 @pytest.mark.parametrize("small", [NAMES, ("leader",), ("follower",)], ids=["all", "leader", "follower"])
+@pytest.mark.slow_except("all")
 async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, small: tuple[str, ...]) -> None:
     """REQUEST-9: One small disk causes no refusals, and small disks on all members only slow the
     writer down.

@@ -72,6 +72,7 @@ class SlowStores:
 
 @each_stall
 @pytest.mark.parametrize(("replaying", "steady"), [("n2", "n3"), ("n3", "n2")])
+@pytest.mark.slow_except("n2-n3-stall_entries", "n3-n2-stall_snapshots")
 async def test_stopping_leader_passes_over_a_replaying_member(
     cluster: Cluster, stall: Stall, replaying: str, steady: str
 ) -> None:
@@ -89,6 +90,7 @@ async def test_stopping_leader_passes_over_a_replaying_member(
 
 
 @each_stall
+@pytest.mark.slow_except("stall_entries")
 async def test_replaying_member_that_wins_an_election_transfers_leadership(
     cluster: Cluster, stall: Stall
 ) -> None:
@@ -106,6 +108,7 @@ async def test_replaying_member_that_wins_an_election_transfers_leadership(
 
 
 @each_stall
+@pytest.mark.slow_except("stall_entries")
 async def test_first_member_to_finish_leads_if_all_are_replaying(cluster: Cluster, stall: Stall) -> None:
     """REQUEST-11: If all members are replaying their logs, the elected leader stays until another member
     finishes.
@@ -130,6 +133,7 @@ async def test_first_member_to_finish_leads_if_all_are_replaying(cluster: Cluste
 
 
 @each_stall
+@pytest.mark.slow_except("stall_snapshots")
 async def test_member_is_chosen_again_as_soon_as_its_replay_ends(cluster: Cluster, stall: Stall) -> None:
     """REQUEST-11: A leadership transfer picks a member that finished replaying its log a moment ago.
 

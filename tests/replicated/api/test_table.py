@@ -130,6 +130,7 @@ def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: i
 
 @pytest.mark.extended
 @seeds(10)
+@pytest.mark.slow_except("0", "1")
 async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: World, seed: int) -> None:
     """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: The row counts of the samples also stay correct."""
     random, models = Random(seed), list[Model]([{}, {}, {}])

@@ -64,6 +64,7 @@ class Copy:
 
 
 @seeds(3)
+@pytest.mark.slow_except("0")
 async def test_change_feed_consumer_that_resumes_misses_no_actor(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -55,6 +55,7 @@ async def end_sessions(cluster: Cluster) -> None:
             await RawClient(other).request(CLOSE, session=key[len(SESSIONS) :])
 
 
+@pytest.mark.slow_except("leader", "client")
 async def test_messages_take_effect_once_and_in_order_across_leader_changes(
     cluster: Cluster, system: DistributedActorSystem, anywhere: Runner
 ) -> None:
@@ -82,6 +83,7 @@ async def test_messages_take_effect_once_and_in_order_across_leader_changes(
     assert await system.ref("it", Scripted).ask(COUNT) == len(counts)
 
 
+@pytest.mark.slow_except("follower", "node")
 async def test_a_query_follows_the_earlier_messages_of_its_caller(anywhere: Runner) -> None:
     """[ACTOR-44], [ACTOR-70], SESSION-9: This includes messages to other actors, although `send` does not wait
     for the commit.
@@ -102,6 +104,7 @@ async def test_a_query_follows_the_earlier_messages_of_its_caller(anywhere: Runn
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancellation"])
+@pytest.mark.slow_except("leader-timeout", "client-cancellation")
 async def test_query_settles_whether_an_abandoned_ask_took_effect(anywhere: Runner, how: str) -> None:
     """[ACTOR-70], [ACTOR-75], SESSION-9: An abandoned ask cannot take effect after a later query has shown that
     it
@@ -129,6 +132,7 @@ async def test_query_settles_whether_an_abandoned_ask_took_effect(anywhere: Runn
 
 
 @seeds(6)
+@pytest.mark.slow_except("0", "1")
 async def test_reported_outcomes_match_actual_effects_under_faults(
     cluster: Cluster, client: Client, seed: int
 ) -> None:
@@ -183,6 +187,7 @@ async def test_reported_outcomes_match_actual_effects_under_faults(
         assert [each for each in seen if each <= earlier] == [each for each in notes if each <= earlier]
 
 
+@pytest.mark.slow_except("follower", "client")
 async def test_an_error_says_whether_the_message_has_an_effect(cluster: Cluster, anywhere: Runner) -> None:
     """[ACTOR-45], [ACTOR-75] Each error is the same for all kinds of caller, is raised immediately, and delays
     no later message.
@@ -363,6 +368,7 @@ async def test_a_member_gets_replies_while_it_is_removed_and_added(
     assert await cluster.run_on(node, work) == (2, 2)
 
 
+@pytest.mark.slow_except("leader", "client")
 async def test_a_burst_of_sends_loses_nothing(anywhere: Runner) -> None:
     """[ACTOR-45] The burst exceeds the limits on a session and on sends in flight, and a later ask is still
     answered.

@@ -106,6 +106,7 @@ def message_for(steps: list[Step]) -> Do:
 
 @pytest.mark.extended
 @seeds(3)
+@pytest.mark.slow_except("0")
 async def test_random_transactions_match_a_reference_model(client: Client, seed: int) -> None:
     """[ACTOR-76], REPLICA-16: The random transactions use savepoints, and ask, stop and recreate actors
     repeatedly.

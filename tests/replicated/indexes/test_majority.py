@@ -114,6 +114,7 @@ async def sign_up_twice(system: Any) -> None:
     ],
     ids=["add", "remove", "rename", "loosen"],
 )
+@pytest.mark.slow_except("add-None", "remove-n3", "rename-n1", "loosen-n3")
 async def test_changing_an_index_causes_no_lasting_outage(
     cluster: Cluster, old: type[Person], new: type[Person], names: list[str], down: str | None
 ) -> None:

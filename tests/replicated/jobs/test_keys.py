@@ -151,6 +151,7 @@ async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytes
 
 @pytest.mark.extended
 @pytest.mark.parametrize("rate", [3, 10, 15, 50])
+@pytest.mark.slow_except("15")
 async def test_job_starts_stay_near_the_rate_limit_in_every_second(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, rate: int
 ) -> None:

@@ -177,6 +177,7 @@ async def test_the_last_restore_decides_whether_anything_is_paused(
 @pytest.mark.parametrize(
     ("message", "waiting"), [("create", "timers"), ("send", "sent messages"), ("open", "jobs")]
 )
+@pytest.mark.slow_except("create-*-None", "send-*-invoice", "open-*-None")
 async def test_the_warning_is_repeated_only_while_paused_work_is_waiting(
     name: str | None, message: str, waiting: str, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:

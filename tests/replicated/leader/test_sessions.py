@@ -62,6 +62,7 @@ class Model:
 
 @pytest.mark.extended
 @seeds(6)
+@pytest.mark.slow_except("0")
 async def test_session_handling_matches_a_reference_model(cluster: Cluster, seed: int) -> None:
     """SESSION-1, SESSION-2, SESSION-3, SESSION-5: The requests include duplicates, gaps and acknowledgments,
     and the members restart in between.

@@ -82,6 +82,7 @@ def cancel(name: int) -> Do:
 
 @pytest.mark.extended
 @seeds(5)
+@pytest.mark.slow_except("0")
 async def test_timers_fire_as_in_a_model(cluster: Cluster, seed: int) -> None:
     """[ACTOR-58], REPLICA-14: The model covers one-shot, repeating and idle timers, `cancel` and `stop`.
 

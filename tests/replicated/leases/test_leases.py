@@ -108,6 +108,7 @@ async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, cli
 
 @pytest.mark.extended
 @pytest.mark.parametrize("rate", [0.81, 1, 1.25])
+@pytest.mark.slow_except("1")
 async def test_another_node_takes_over_the_lease_of_a_stalled_holder(
     cluster: Cluster, client: Client, rate: float
 ) -> None:

@@ -53,6 +53,7 @@ async def append(cluster: Cluster, *commands: float) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("commands", [[100], [0.5] * 200], ids=["hangs", "slow"])
 @pytest.mark.parametrize("on_leader", [False, True])
+@pytest.mark.slow_except("False-slow", "True-hangs")
 async def test_actors_and_leases_do_not_wait_for_the_callback(
     cluster: Cluster, commands: list[float], on_leader: bool
 ) -> None:

@@ -69,6 +69,7 @@ async def test_inspection_and_failover_leave_no_file_open(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.slow_except("1")
 async def test_deleting_frees_a_disk_that_is_too_full_for_a_snapshot(cluster: Cluster, size: int) -> None:
     """[ACTOR-72], REQUEST-9."""
     system = await start_paged(cluster, size)

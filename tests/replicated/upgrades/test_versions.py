@@ -206,6 +206,9 @@ def assign(value: object) -> Do:
         ),
     ],
 )
+@pytest.mark.slow_except(
+    "*-change0-*", "*-change3-*", "*-change6-*", "*-change13-*", "*-change16-*", "*-change18-*"
+)
 async def test_changed_attribute_type_is_converted_or_refused(
     world: World, old: object, change: Do, new: object, expected: object
 ) -> None:
@@ -235,6 +238,7 @@ async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: Wor
         (namedtuple("Key", "A B"), namedtuple("Key", "A B C", defaults=[0])),
     ],
 )
+@pytest.mark.slow_except("Key-Key0")
 async def test_table_needs_migrate_when_its_key_type_changes(world: World, old: Any, new: Any) -> None:
     """[ACTOR-95], REPLICA-6: `migrate` is needed even after a version without the table, but not if the
     affected rows are gone.
@@ -269,6 +273,7 @@ async def test_table_needs_migrate_when_its_key_type_changes(world: World, old: 
 
 
 @pytest.mark.parametrize("placeholder", [date.min, date(1970, 1, 1), date.max])
+@pytest.mark.slow_except("placeholder0")
 async def test_a_new_placeholder_date_needs_no_migrate(world: World, placeholder: date) -> None:
     """[ACTOR-61]."""
     assert await after_deploy(world, version(), version(day=placeholder)) == {"day": placeholder}
@@ -276,6 +281,7 @@ async def test_a_new_placeholder_date_needs_no_migrate(world: World, placeholder
 
 @pytest.mark.parametrize("initial", [count().__next__, date.today])
 @pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
+@pytest.mark.slow_except("None-today", "<lambda>-__next__")
 async def test_nondeterministic_initial_value_of_a_new_attribute_needs_migrate(
     world: World, migrate: Any, initial: Any
 ) -> None:
@@ -294,6 +300,7 @@ async def test_nondeterministic_initial_value_of_a_new_attribute_needs_migrate(
         (lambda stored: ((copy := stored.copy()).pop("rows"), copy)[1], False),
     ],
 )
+@pytest.mark.slow_except("*-True0", "*-False0")
 async def test_migrate_preserves_attributes_that_it_does_not_read(
     world: World, migrate: Any, is_kept: bool
 ) -> None:

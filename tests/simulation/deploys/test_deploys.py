@@ -10,6 +10,7 @@ from tests.support import seeds
 
 @pytest.mark.extended
 @seeds(4)
+@pytest.mark.slow_except("0")
 def test_deploy_stops_at_a_member_that_cannot_read_a_rare_record(seed: int) -> None:
     """[ACTOR-96], CHECK-1, CHECK-2: Through random deploys and faults, a member stays unready if it cannot read
     a record that a peer or the previous version can, and becomes ready if nothing blocks it.

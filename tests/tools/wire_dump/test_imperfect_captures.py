@@ -87,6 +87,7 @@ def assert_true_answers(tool: Tool, rng: random.Random, traffic: list[Sent]) -> 
 
 @pytest.mark.extended
 @seeds(12)
+@pytest.mark.slow_except("0", "1", "2")
 def test_imperfect_capture_of_a_real_cluster_gives_true_answers(tool: Tool, seed: int) -> None:
     assert_true_answers(tool, random.Random(seed), recorded_traffic())
 
