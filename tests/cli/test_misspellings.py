@@ -215,3 +215,14 @@ def test_a_command_without_its_verb_only_prints_the_new_form(
         arguments = [words[0], *shlex.split(expected)]
         assert line == " ".join(map(shell_word, ["casty", *arguments]))
         parse(arguments)
+
+
+def test_an_option_may_separate_two_node_ids_but_a_third_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["members", "replace", "n3", "--seeds", "n1:8001", "n4"]
+    parsed = parse(words)
+    assert (parsed.old, parsed.new) == ("n3", "n4")
+
+    with pytest.raises(SystemExit) as refusal:
+        parse([*words, "n5"])
+    assert refusal.value.code == EXIT_USAGE
+    assert "unrecognized arguments: n5" in capsys.readouterr().err
