@@ -130,7 +130,7 @@ def test_one_client_serves_several_event_loops(client: BlockingClient) -> None:
 def test_observing_times_out_if_nothing_changes(
     client: BlockingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-68]"""
+    """[ACTOR-68] An observer's timeout limits the wait for each new result."""
     monkeypatch.setattr("casty.client.thread.GRACE_SECONDS", BOUND)  # a busy machine may starve the thread
     ref = client.ref("counter/unchanged", Counter)
 

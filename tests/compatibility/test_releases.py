@@ -441,7 +441,7 @@ async def test_failed_waits_for_the_deadline_of_an_exited_workers_thread(saved: 
 
 @since_1_1
 async def test_a_collision_with_a_sent_class_does_not_apply_to_states(saved: Saved) -> None:
-    """[VALUE-11]"""
+    """[VALUE-11] A stored name collision with a class that was only sent leaves states readable."""
     name = f"{Size.__module__}:Size"
     async with saved.start() as system:
         data = store_of(system).data

@@ -72,14 +72,14 @@ async def test_managers_exit_after_on_stop(
 async def test_a_failed_start_leaves_nothing_open(
     system: ActorSystem, notes: list[str], second: str, error: type[Exception]
 ) -> None:
-    """[ACTOR-16] [ACTOR-17]"""
+    """[ACTOR-16] [ACTOR-17] An actor that fails to start exits the context managers that it has entered."""
     with pytest.raises(error):
         await asyncio.wait_for(system.spawn(Client, notes, second), 1)
     assert notes == [second, "first"]
 
 
 async def test_a_failed_task_group_fails_the_actor(system: ActorSystem, notes: list[str]) -> None:
-    """[ACTOR-21] [ACTOR-46]"""
+    """[ACTOR-21] [ACTOR-46] A context manager that fails while it is open fails its actor."""
     ref = await system.spawn(Client, notes, "lost", supervision=Restart(times=1, within=100))
     with expect_failure(ExceptionGroup):
         assert "ConnectionError" in (await ref.terminated()).text
@@ -90,7 +90,7 @@ async def test_a_failed_task_group_fails_the_actor(system: ActorSystem, notes: l
 async def test_managers_exit_when_a_distributed_actor_loses_its_lease(
     cluster: Cluster, notes: list[str]
 ) -> None:
-    """[ACTOR-135]"""
+    """[ACTOR-135] A distributed actor's context managers do not outlive its instance."""
 
     class Room(Client):
         def __init__(self, key: str, lease: object) -> None:
@@ -107,7 +107,7 @@ async def test_managers_exit_when_a_distributed_actor_loses_its_lease(
 
 @pytest.mark.extended
 async def test_shutdown_deadline_cancels_a_manager_that_hangs(cluster: Cluster, notes: list[str]) -> None:
-    """[ACTOR-135]"""
+    """[ACTOR-135] A context manager that never exits cannot block a shutdown."""
 
     class Patient(Client):
         stop_timeout = None

@@ -125,7 +125,7 @@ def outcome(read: Callable[[bytes], object], data: bytes) -> str:
 
 @seeds(3)
 def test_decoding_has_the_results_and_errors_of_the_walk(seed: int) -> None:
-    """[PAYLOAD-6] [VALUE-4]"""
+    """[PAYLOAD-6] [VALUE-4] The decoder's shortcuts agree with a check of every msgpack token."""
     random = Random(seed)
     _, readers = new_readers(CodecMode.MESSAGE)
     for _ in range(60):
@@ -149,7 +149,7 @@ def test_decoding_has_the_results_and_errors_of_the_walk(seed: int) -> None:
 
 @seeds(2)
 def test_encoder_refuses_exactly_the_values_that_are_too_deep(seed: int) -> None:
-    """[PAYLOAD-6]"""
+    """[PAYLOAD-6] The encoder's shortcuts neither miss nor invent excessive nesting."""
     random = Random(seed)
     codec, _ = new_readers(random.choice(list(CodecMode)))
     for _ in range(30):

@@ -38,7 +38,7 @@ class NameCollisionCache:
         return groups
 
     def actor_groups_for(self, name: str) -> Groups:
-        """Like `groups_for`, but include only the collisions among classes that actors can store."""
+        """Return a wire name's collisions among the classes that actors can store. See `groups_for`."""
         answer = self._answer_for(name)
         groups: Groups = answer.get("storable", answer["groups"])  # a 1.0 leader does not tell them apart
         return groups

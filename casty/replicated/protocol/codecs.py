@@ -56,9 +56,9 @@ class Codecs:
 
         actor_codec = partial(new_codec, mode=CodecMode.STATE, relocations=self.actor_relocations)
         self.states = actor_codec(ActorTypes(types))
-        """For what actors write: states, rows, timers, jobs and their messages to each other."""
+        """The codec for what actors write: states, rows, timers, jobs and their messages to each other."""
         self.jobs = actor_codec(MemberTypes(types, self._find_in_job))
-        """For the jobs that a worker reads. It need not share the members' setup."""
+        """The codec for the jobs that a worker reads. A worker need not share the members' setup."""
 
         # `TypeFilter` lets a client put any untrusted class in a field that this version lacks, because a newer
         # version may declare it. The rule for plain classes must therefore not apply there.
@@ -66,7 +66,7 @@ class Codecs:
             new_codec, relocations=self.member_relocations, find_in_unknown_field=types.codec_named
         )
         self.messages = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.STATE)
-        """For messages, and the outcomes and progress of jobs."""
+        """The codec for messages, and for the outcomes and progress of jobs."""
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.REPLY)
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
         self._moved = member_codec(MemberTypes(types, self._find_moved), CodecMode.STATE)

@@ -134,7 +134,7 @@ async def test_simulated_deploy_follows_a_move_in_an_old_clients_message(
 async def test_idempotency_record_blocks_a_start_only_if_its_class_was_removed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fate: str
 ) -> None:
-    """[ACTOR-94]"""
+    """[ACTOR-94] A class that is merely untrusted or not imported passes the compatibility check."""
     source = "@dataclass\nclass Slip:\n    def __post_init__(self): pass"
     slips = add_module(monkeypatch, "slips", source)
     variables = {"schemas": add_module(monkeypatch, "schemas", MODELS), "unrelated": slips.Slip}

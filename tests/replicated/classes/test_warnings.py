@@ -60,7 +60,7 @@ class Card:
 async def test_class_that_is_accepted_only_after_sending_is_reported_once(
     cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[VALUE-2]"""
+    """[VALUE-2] A node warns about a class that it would refuse after a restart."""
     await cluster.start(1, setup)
     for _ in range(2):
         await cluster.run_on(
@@ -74,7 +74,7 @@ async def test_class_that_is_accepted_only_after_sending_is_reported_once(
 async def test_class_of_a_dropped_value_is_reported_once(
     cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture, carrier: str
 ) -> None:
-    """[CLIENT-7]"""
+    """[CLIENT-7] The sender of a dropped value gets no error, so the receiver logs a warning."""
 
     async def charge(job: Charge, ctx: casty.JobContext) -> None:
         if carrier == "progress":
@@ -117,7 +117,7 @@ async def test_invented_names_neither_flood_the_log_nor_hide_a_real_class(
 async def test_result_that_the_leader_lacks_waits_for_the_timeout_and_fails_after_one_run(
     cluster: Cluster, payments: Any
 ) -> None:
-    """[CLIENT-7] [ACTOR-81]"""
+    """[CLIENT-7] [ACTOR-81] A missing result class does not repeat a job's side effects."""
     attempts: list[int] = []
 
     async def charge(job: Charge, ctx: casty.JobContext) -> object:
