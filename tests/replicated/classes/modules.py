@@ -21,5 +21,6 @@ def add_module(monkeypatch: pytest.MonkeyPatch, name: str, source: str, **variab
     module = ModuleType(name)
     vars(module).update(variables)
     monkeypatch.setitem(sys.modules, name, module)
-    exec(compile(IMPORTS + source, name, "exec", dont_inherit=True), vars(module))
+    # The angle brackets keep tracebacks from looking for the source, about which Python 3.15 would warn.
+    exec(compile(IMPORTS + source, f"<{name}>", "exec", dont_inherit=True), vars(module))
     return module
