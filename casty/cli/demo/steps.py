@@ -30,8 +30,11 @@ from casty.errors import CastyError
 
 APP = "casty.cli.demo.bank:setup"
 
-FLAGS = ("--heartbeat-interval=0.1", "--election-timeout=0.4", "--kept-entries=0")
-"""Node flags that speed up elections and force a lagging node to catch up from a snapshot."""
+FLAGS = ("--heartbeat-interval=0.1", "--election-timeout=0.4", "--transaction-timeout=5", "--kept-entries=0")
+"""Node flags that speed up elections and force a lagging node to catch up from a snapshot.
+
+The default transaction timeout follows the election timeout, and would be too short for a busy machine.
+"""
 
 FIRST = ("n1", "n2", "n3")
 """The initial nodes, all of which are replaced during the demo."""
