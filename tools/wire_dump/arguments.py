@@ -84,7 +84,7 @@ def _pop_connection(files: list[str], extra: list[str]) -> int | None:
     """Remove and return the connection number of `follow FILE… CONN`, if argparse has misplaced it.
 
     Directly after the files, the number is taken for another file. After an option, early releases of
-    Python 3.12 and 3.13 leave it among the unrecognized arguments, `extra`.
+    Python 3.12 leave it among the unrecognized arguments, `extra`.
     """
     if extra and extra[0].isdigit():
         return _count(extra.pop(0))
