@@ -13,6 +13,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, cast
 
+from casty.raft_host.calls.leader_route import PAUSE_SECONDS
 from casty.replicated.protocol.job_messages import MARGIN_SECONDS, PREFIX
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import Store
@@ -93,7 +94,7 @@ def refused_batch(world: World) -> None:
     health.become_healthy(world)
     bank = world.bank
     commit_seconds = world.commit_seconds
-    fields: dict[str, Any] = {"seconds": 20 * commit_seconds, "interval": commit_seconds / 4}
+    fields: dict[str, Any] = {"seconds": PAUSE_SECONDS + 20 * commit_seconds, "interval": commit_seconds / 4}
 
     async def start_timers(node: Node) -> None:
         await asyncio.gather(*(bank_clients.order(node, each, "hold", 5.0, **fields) for each in BUSY))
@@ -108,7 +109,8 @@ def refused_batch(world: World) -> None:
     )
     world.wait(2 * REFUSAL_SECONDS)
     first = len(bank.runs)
-    world.wait(10 * commit_seconds)
+    # The leader waits for its batches in flight, and then backs off before it runs another transaction.
+    world.wait(PAUSE_SECONDS + 10 * commit_seconds)
     runs = list(bank.runs)[first:]
     world.wait(1.0)
     lost = set(runs) - {run.id for run in bank.effects.values()}
