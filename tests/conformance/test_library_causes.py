@@ -5,6 +5,9 @@ They also show that it accepts correct variants of Raft.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from contextlib import nullcontext
+from itertools import combinations, product
 from pathlib import Path
 
 import pytest
@@ -90,11 +93,13 @@ def test_sole_voter_leads_and_commits_alone() -> None:
     """
     scenario = Scenario()
     leader = scenario.nodes[0]
-    scenario.checker.voters = [leader]
+    scenario.checker = Checker(scenario.nodes, learners=2)
     scenario.report(1, Status(term=3, vote=1, leads=True, log=log(2, 2, 2, 3)))
     scenario.checker.check_apply(leader, Apply(4, ""))
     scenario.checker.check_commits()
-    with pytest.raises(Violation, match="n2 leads term 4, but no voter voted for it"):
+    with pytest.raises(
+        Violation, match=r"n2 leads term 4, but only n2 voted for it \(n2 and n3 are not voters\)"
+    ):
         scenario.report(2, Status(term=4, vote=2, leads=True))
 
 
@@ -201,3 +206,41 @@ def test_entry_of_an_earlier_term_is_committed_only_with_one_of_the_current_term
     else:
         with pytest.raises(Violation, match="can still elect n3, which lacks it"):
             scenario.checker.check_commits()
+
+
+def subsets(numbers: Collection[int]) -> list[set[int]]:
+    return [set(subset) for size in range(len(numbers) + 1) for subset in combinations(numbers, size)]
+
+
+@pytest.mark.parametrize("learners", [0, 1, 2])
+def test_commit_after_membership_changes_needs_a_majority_of_a_configuration_that_may_apply(
+    learners: int,
+) -> None:
+    """[LIBRARY-9] After two requests for changes, the checker accepts exactly the commits that the rule allows.
+
+    For example, it reports a leader that applies an entry alone after it was asked to leave the voters.
+    """
+    numbers = (1, 2, 3, 4)
+    initial = set(numbers[: len(numbers) - learners])
+    nonempty = subsets(numbers)[1:]
+    for first, second, holders in product(nonempty, nonempty, nonempty):
+        nodes = [Node(number, Status(term=1, log=log(1) if number in holders else ())) for number in numbers]
+        checker = Checker(nodes, learners)
+        checker.record_membership_change(first)
+        checker.record_membership_change(second)
+        checker.check_apply(nodes[min(holders) - 1], Apply(1, ""))
+        is_allowed = any(
+            len(holders & voters) > len(voters) / 2
+            for voters in nonempty
+            if initial & first & second <= voters <= initial | first | second
+        )
+        with nullcontext() if is_allowed else pytest.raises(Violation, match="was applied, but is on only"):
+            checker.check_commits()
+
+
+def test_election_after_a_membership_change_still_needs_the_remaining_voters() -> None:
+    """[LIBRARY-9] A node cannot elect itself alone while two other nodes vote in every configuration."""
+    scenario = Scenario()
+    scenario.checker.record_membership_change([1, 2])
+    with pytest.raises(Violation, match=r"only n3 voted for it \(.* voters include n1 and n2\)"):
+        scenario.report(3, Status(term=3, vote=3, leads=True))
