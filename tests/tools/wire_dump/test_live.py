@@ -55,6 +55,8 @@ class Live:
         found = re.search(r":(\d+) →", listening)
         assert found, listening
         self.port = int(found[1])
+        self.err = ""
+        """The rest of standard error, once the process has exited."""
 
     def end(self) -> tuple[str, int]:
         """Interrupt the process, and return its standard output and exit status."""
@@ -62,8 +64,8 @@ class Live:
         return self.wait()
 
     def wait(self) -> tuple[str, int]:
-        out, err = self.process.communicate(timeout=TIMEOUT_SECONDS)
-        assert "Traceback" not in err
+        out, self.err = self.process.communicate(timeout=TIMEOUT_SECONDS)
+        assert "Traceback" not in self.err
         return out, self.process.returncode
 
 
@@ -110,6 +112,20 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
         out, status = await asyncio.to_thread(live.wait)
     assert status == 0
     assert len(out.splitlines()) == 1 and "seq=1" in out
+
+
+@pytest.mark.extended
+async def test_live_warns_once_about_a_target_that_advertises_another_address() -> None:
+    """The warning goes to standard error, even if the filter hides the handshakes."""
+    async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        live = await asyncio.to_thread(Live, port, "-f", "type==AE")
+        for dialer in ("n1", "n3"):
+            await exchange(live.port, hello(dialer))
+        out, status = await asyncio.to_thread(live.end)
+    assert (out, status) == ("", 0)
+    assert live.err.count("wire-dump:") == 1
+    assert f"advertises '10.0.0.2:8001', but its relay listens on 127.0.0.1:{live.port}" in live.err
 
 
 @pytest.mark.extended

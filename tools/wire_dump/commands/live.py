@@ -22,6 +22,7 @@ from conformance.trace.pcap import Pcap, Pcapng, PcapWriter
 from conformance.trace.record import Marked, Record
 from conformance.trace.store import Trace
 from wire_dump.arguments import EXIT_UNAVAILABLE
+from wire_dump.bypass import BypassDetector
 from wire_dump.commands.check import LIVE_MARK
 from wire_dump.commands.show import style_of
 from wire_dump.errors import UsageError
@@ -89,6 +90,7 @@ async def _relay(routes: Sequence[tuple[str, str]], tap: Tap) -> int:
     try:
         for (listen, target), relay in zip(routes, relays, strict=True):
             address = await relay.start(listen)
+            tap.bypass_detector.add_relay(target, listen=listen, bound=address)
             complain(f"wire-dump: {address} → {target}")
         ticking = asyncio.create_task(tap.tick())
         await tap.done.wait()
@@ -108,6 +110,7 @@ class Tap:
     def __init__(self, parsed: argparse.Namespace, stack: ExitStack) -> None:
         self.done: asyncio.Event | None = None
         self.failure: BaseException | None = None
+        self.bypass_detector = BypassDetector()
         self._started = monotonic()
         self._connections = 0
         self._frames = 0
@@ -143,7 +146,11 @@ class Tap:
 
     def append(self, record: Record) -> None:
         """Handle a record from a relay. It may be buffered until the node ids of its connection are known."""
-        self._emit_all(self._naming.push(self._converter.event(record)))
+        event = self._converter.event(record)
+        warning = self.bypass_detector.check(event)
+        if warning is not None:
+            complain(warning)
+        self._emit_all(self._naming.push(event))
 
     def flush(self) -> None:
         """Print and save all buffered events."""
