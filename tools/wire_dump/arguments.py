@@ -188,6 +188,11 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
 
 
 def _live(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Relay connections from LISTEN to the node at TARGET, and show their frames. Start each node with its "
+        "relay's address as --advertise. Using the relays as seeds is not enough, because nodes and clients "
+        "then dial the advertised addresses."
+    )
     parser.add_argument(
         "relays", nargs="+", metavar="LISTEN=TARGET", help="[host:]port=host:port; port 0 selects a free port"
     )
