@@ -4,15 +4,20 @@
 PySyncObj has no storage interface, so it writes real files in a temporary directory. Whenever a request changes
 them, the adapter reports a copy of all files as one synced write, ahead of the request's other effects. A crash
 therefore resembles `kill -9` between two requests. This adapter cannot detect a missing or late sync.
+
+Half of the trials send entries in small batches. The option `--large-batches` keeps the default size in all of
+them, which avoids two known bugs of version 0.3.17 (see ../../LIBRARIES.md).
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import json
 import pickle
 import random
 import sys
+from collections.abc import Sequence
 from importlib import import_module, metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +31,10 @@ type Json = dict[str, Any]
 
 CLOCK_STEP_SECONDS: Final = 0.11
 """Slightly more than the heartbeat interval, so that one step makes a leader send heartbeats."""
+SMALL_BATCH_BYTES: Final = 40
+"""A limit that puts two or three entries in a message. Under a lower one, the library would split entries."""
+LARGE_BATCH_BYTES: Final = 2**16
+"""The library's default limit on the entries in a message, which no trial reaches."""
 NEVER: Final = 10**9
 """A number of entries or seconds that no trial reaches."""
 REGULAR_COMMAND: Final = 0
@@ -58,7 +67,7 @@ class StateMachine(syncobj.SyncObj):  # type: ignore[misc]  # the base class is 
 class Node:
     """One PySyncObj node with a fake clock and network. It starts with the files in the suite's `request`."""
 
-    def __init__(self, request: Json) -> None:
+    def __init__(self, request: Json, batch_limits: Sequence[int]) -> None:
         self._directory = TemporaryDirectory()
         self._folder = Path(self._directory.name)
         self._saved_files: dict[str, str] = request["records"][-1] if request["records"] else {}
@@ -73,6 +82,7 @@ class Node:
         settings = syncobj.SyncObjConf(
             autoTick=False,  # no background thread: the library runs only inside `doTick`
             journalFile=str(self._folder / "journal"),
+            appendEntriesBatchSizeBytes=random.Random(request["seed"]).choice(batch_limits),
             logCompactionMinEntries=NEVER,
             logCompactionMinTime=NEVER,
             commandsWaitLeader=False,
@@ -151,6 +161,12 @@ def describe(message: Json) -> str:
 
 def main() -> None:
     """Print the adapter's name and features, then answer the suite's requests until standard input closes."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--large-batches", action="store_true", help="use only the default batch size")
+    batch_limits = [SMALL_BATCH_BYTES, LARGE_BATCH_BYTES]
+    if parser.parse_args().large_batches:
+        batch_limits = [LARGE_BATCH_BYTES]
+
     # The library sends all messages to a peer over one TCP connection, and relies on their order.
     greeting = {"name": f"PySyncObj {metadata.version('pysyncobj')}", "ordered": True}
     print(json.dumps(greeting), flush=True)
@@ -160,7 +176,7 @@ def main() -> None:
         if request["op"] == "start":
             if node is not None:
                 node.close()
-            node = Node(request)
+            node = Node(request, batch_limits)
         assert node is not None, "the first request must be start"
         print(json.dumps(node.handle(request)), flush=True)
 
