@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -218,12 +218,20 @@ type Event = (
 # ------------------------------------------------------------------------------------------------- effects
 
 
+class Route(Enum):
+    """A way to reach a server, other than the connection that carries the requests to it in order."""
+
+    OUT_OF_BAND = "out of band"
+    """Another connection to the same process, which that data cannot delay (see `casty.raft.out_of_band`)."""
+
+
 class Outgoing(NamedTuple):
-    """A message that is ready to send. Requests go to `to`; responses use the request's connection, `via`."""
+    """A message that is ready to send to the server `to`."""
 
     to: ServerId
     message: Message | Refusal
     via: object = None
+    """For a response, the connection on which its request arrived. For a request, None or a `Route`."""
 
 
 class LoadChunk(NamedTuple):

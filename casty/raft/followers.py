@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from casty.raft.out_of_band import needs_out_of_band_heartbeat
 from casty.raft.progress import Progress
 from casty.raft.state import Leadership, State
 from casty.raft.types import Index, ServerId
@@ -16,7 +17,7 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
     for server in leadership.progress.keys() - wanted:
         del leadership.progress[server]
     for server in sorted(wanted - leadership.progress.keys()):
-        progress = Progress(server, first, state.now)
+        progress = Progress(server, first, contact=state.now, last_advance=state.now)
         leadership.progress[server] = progress
         if server in state.connected:
             progress.connect(state.connected[server], state.log.base_index)
@@ -72,7 +73,10 @@ def answered_after(state: State, leadership: Leadership, seq: int) -> list[Progr
     for progress in leadership.progress.values():
         if progress.asked_at_seq < progress.answered <= seq:
             progress.asked_at_seq = state.seq
-            progress.due = True
+            progress.is_urgent = True
+            # Do not also queue a heartbeat behind the data, or frequent reads would fill the in-flight window.
+            if not needs_out_of_band_heartbeat(state, progress):
+                progress.due = True
     return [progress for progress in leadership.progress.values() if progress.answered > seq]
 
 
@@ -92,6 +96,7 @@ def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:
     known = leadership.progress.get(server)
     refresh_followers(state, leadership, Index(state.log.last_index + 1))
     if known is not None:
+        known.last_advance = state.now  # nothing could advance while the follower was unreachable
         known.connect(boot_id, state.log.base_index)
 
 

@@ -10,11 +10,16 @@ from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.notices import Leading, StepDownReason, SteppedDown
 from casty.raft.old_entries import next_old_entries
+from casty.raft.out_of_band import (
+    needs_out_of_band_heartbeat,
+    on_untracked_response,
+    send_out_of_band_heartbeat,
+)
 from casty.raft.progress import InflightRequest, Mode, Progress
 from casty.raft.quorum import quorum_of
 from casty.raft.read_index import advance_reads
 from casty.raft.roles import step_down
-from casty.raft.snapshot import begin_transfer, send_chunk
+from casty.raft.snapshot import begin_transfer, on_heartbeat_answered, send_chunk
 from casty.raft.state import Leadership, State
 from casty.raft.transfer import advance_transfer
 from casty.raft.types import (
@@ -99,6 +104,7 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
     leadership.heartbeat_deadline = Millis(state.now + state.options.heartbeat_ms)
     for progress in leadership.progress.values():
         progress.due = True
+        progress.is_urgent = True
     refresh_followers(state, leadership, Index(state.log.last_index + 1))
     replace_lost_servers(state, leadership)
 
@@ -149,6 +155,10 @@ def flush(state: State, leadership: Leadership) -> None:
             announce_pending = announce_pending or not commit_sent
         else:
             _flush_to(state, progress, announces=announces and not commit_sent)
+        if progress.is_urgent:
+            progress.is_urgent = False
+            if needs_out_of_band_heartbeat(state, progress):
+                send_out_of_band_heartbeat(state, progress)
     if not announce_pending:
         leadership.announce_at = None
 
@@ -225,8 +235,13 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
         return
     progress.answered = max(progress.answered, response.seq)
     flight = progress.inflight.get(response.seq)
-    if flight is None or response.match_index > flight.last:
+    if flight is None:
+        on_untracked_response(state, progress, response)
         return
+    if response.match_index > flight.last:
+        return
+    if progress.transfer is not None:
+        on_heartbeat_answered(state, progress.transfer, response.seq)
     if not response.success:
         if flight.prev_was_acked and _is_conflict(response, flight.prev):
             _report_lost_data(state, progress)
@@ -239,6 +254,8 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
         progress.replicate(response.seq, flight)
     if response.match_index >= flight.last:
         progress.inflight.remove(response.seq)
+    if response.match_index > progress.match or response.match_index == state.log.last_index:
+        progress.record_advance(state.now)
     progress.acked(response.match_index)
     progress.known_commit = max(progress.known_commit, min(flight.commit, response.match_index))
     if response.match_index > state.commit_index:

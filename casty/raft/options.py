@@ -26,6 +26,11 @@ class Options:
     """Maximum in-flight requests per follower, apart from heartbeats. More would only sit in socket buffers."""
     inflight_bytes_max: int = 8 << 20
     """Maximum entry data in flight per follower: half the backlog at which a connection is closed."""
+    slow_link_bytes: int = 64 << 10
+    """How much the slowest supported connection carries in one election timeout (spec LEADER-14).
+
+    If more than this is in flight to a follower, a heartbeat behind it may arrive too late.
+    """
     log_memory_bytes: int = 64 << 20
     """Memory limit for log entries.
 
@@ -60,6 +65,7 @@ class Options:
             "chunk_bytes_max",
             "inflight_requests_max",
             "inflight_bytes_max",
+            "slow_link_bytes",
             "log_memory_bytes",
             "snapshot_bytes_max",
         ):

@@ -76,6 +76,13 @@ class InflightWindow(dict[int, InflightRequest]):
         self.size = 0
 
 
+class LargeChunk(NamedTuple):
+    """A snapshot chunk that may need more than an election timeout to arrive."""
+
+    seq: int
+    size: int
+
+
 @dataclass(slots=True)
 class Transfer:
     """A snapshot transfer to one follower.
@@ -89,7 +96,9 @@ class Transfer:
     seqs: set[int] = field(default_factory=set[int])
     """The sequence numbers of this transfer's requests. Responses to other requests are ignored."""
     sent_at: Millis | None = None
-    """When the chunk at `offset` was sent, or None if it has not been sent yet."""
+    """When the timeout of the chunk at `offset` began, or None if that chunk has not been sent yet."""
+    large_chunk: LargeChunk | None = None
+    """The chunk at `offset` while it may still be on its way, if it is large. Its timeout has not begun."""
     loading: LoadChunk | None = None
     """The chunk being read from storage."""
 
@@ -101,6 +110,10 @@ class Progress:
     """The index of the next entry to send (nextIndex in Figure 2)."""
     contact: Millis
     """When the follower last responded. A leader needs recent responses from a majority (spec LEADER-4)."""
+    last_advance: Millis
+    """When replication last advanced: the follower stored more entries or snapshot data, or lacked nothing."""
+    is_connection_proven: bool = True
+    """Whether replication has advanced since the follower last reconnected, if it ever has."""
     answered: int = 0
     """The sequence number of the latest AppendEntries request that the follower responded to."""
     asked_at_seq: int = -1
@@ -128,6 +141,8 @@ class Progress:
     """Whether a probe is in flight. The next probe waits for its response or for the next heartbeat."""
     due: bool = False
     """Whether a heartbeat must be sent regardless of what is in flight."""
+    is_urgent: bool = False
+    """Whether the leader needs a prompt answer, for which a heartbeat may have to go out of band."""
     sent_commit: Index = Index(0)
     """The commit index in the latest request to the follower."""
     transfer: Transfer | None = None
@@ -141,6 +156,8 @@ class Progress:
         checks the last acknowledged entry, unless that entry precedes the leader's `base_index` (spec
         LEADER-10).
         """
+        is_reconnection = bool(self.boot_id or self.acknowledged)
+        self.is_connection_proven = not is_reconnection
         begin = Index(max(self.next, self.match + 1))
         if boot_id != self.boot_id:
             self.match = self.known_commit = Index(0)
@@ -194,6 +211,11 @@ class Progress:
     def has(self, prev: Index) -> bool:
         """Return whether the follower has acknowledged index `prev` in this term."""
         return 0 < prev <= self.acknowledged
+
+    def record_advance(self, now: Millis) -> None:
+        """Record that the follower has stored more entries or snapshot data, or that it lacks nothing."""
+        self.last_advance = now
+        self.is_connection_proven = True
 
     def acked(self, index: Index) -> None:
         """Record that the follower has durably stored every entry up to `index`."""

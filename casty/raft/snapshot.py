@@ -5,7 +5,7 @@ from __future__ import annotations
 from casty.raft.events import LoadChunk
 from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import SendingSnapshot
-from casty.raft.progress import Mode, Progress, Transfer
+from casty.raft.progress import LargeChunk, Mode, Progress, Transfer
 from casty.raft.state import State
 from casty.raft.types import Index, Snapshot
 
@@ -111,13 +111,18 @@ def begin_transfer(state: State, progress: Progress) -> None:
 def send_chunk(state: State, progress: Progress) -> None:
     """Load the next chunk to send, or resend the current one after two election timeouts without a response.
 
+    A large chunk may take longer than that to arrive, and a copy would only delay the next one. Its timeout
+    therefore begins in `on_heartbeat_answered` (spec SNAP-16).
+
     If the snapshot needs several chunks, the first request is empty and just asks how much of it the
     follower already has (spec SNAP-12).
     """
     transfer = progress.transfer
     assert transfer is not None, "a follower in mode SNAPSHOT has a transfer"
+    if transfer.loading or transfer.large_chunk is not None:
+        return
     timeout = 2 * state.options.election_ms
-    if transfer.loading or (transfer.sent_at is not None and state.now - transfer.sent_at < timeout):
+    if transfer.sent_at is not None and state.now - transfer.sent_at < timeout:
         return
     snapshot = transfer.snapshot
     offset = transfer.offset or 0
@@ -153,6 +158,8 @@ def _send(state: State, progress: Progress, transfer: Transfer, offset: int, dat
     seq = state.next_seq()
     transfer.sent_at = state.now
     transfer.seqs.add(seq)
+    if len(data) > state.options.slow_link_bytes:
+        transfer.large_chunk = LargeChunk(seq, len(data))
     request = InstallSnapshotRequest(
         term=state.term,
         seq=seq,
@@ -178,15 +185,30 @@ def on_snapshot_response(state: State, progress: Progress, response: InstallSnap
         return
     progress.contact = state.now
     if response.installed:
+        progress.record_advance(state.now)
         _continue_after(progress, transfer.snapshot.last_included_index)
     elif response.offset > transfer.snapshot.size:
         return
     elif transfer.offset is None or response.offset > transfer.offset:
+        if transfer.offset is not None:  # the first response only says where to begin
+            progress.record_advance(state.now)
         transfer.offset = response.offset
         transfer.sent_at = None
+        transfer.large_chunk = None
     elif response.offset < transfer.offset:
         # The follower lost some chunks. Resend only after the timeout, so repeated losses cannot busy-loop.
         transfer.offset = response.offset
+
+
+def on_heartbeat_answered(state: State, transfer: Transfer, seq: int) -> None:
+    """Start the timeout of a large chunk if the heartbeat `seq` followed it on the same connection.
+
+    The chunk is then no longer on its way (spec SNAP-16). It need not be lost, however: its own response may
+    still be waiting for the follower's disk (APPEND-8).
+    """
+    if transfer.large_chunk is not None and transfer.large_chunk.seq < seq:
+        transfer.large_chunk = None
+        transfer.sent_at = state.now
 
 
 def _continue_after(progress: Progress, index: Index) -> None:

@@ -13,7 +13,7 @@ from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.node.node import Node
-from casty.raft.events import Connected, Disconnected, Outgoing
+from casty.raft.events import Connected, Disconnected, Outgoing, Route
 from casty.raft.messages import Refusal
 from casty.raft.types import NodeId
 from casty.raft_host.loop import RaftLoop
@@ -40,7 +40,12 @@ class RaftTransport(MeshObserver):
         wire = self._node.wire
         frames: dict[Connection, list[bytes]] = {}
         for to, message, via in messages:
-            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft", MEMBER)
+            if via is None:
+                connection = routes.to(to.node_id, "raft", MEMBER)
+            elif via is Route.OUT_OF_BAND:
+                connection = self._out_of_band_route(to.node_id)
+            else:
+                connection = cast("Connection", via)
             if (
                 connection is None
                 or not connection.is_open
@@ -62,6 +67,21 @@ class RaftTransport(MeshObserver):
             frames.setdefault(connection, []).append(frame)
         for connection, joined in frames.items():
             connection.send(b"".join(joined), flush=True)
+
+    def _out_of_band_route(self, node_id: NodeId) -> Connection | None:
+        """Return the connection for a heartbeat that overtakes the requests to a node (spec LEADER-14).
+
+        That is the node's actor connection. Return None if the core's view of the node is out of date: the
+        connection for requests is closing, which is not reported while it has unsent data, or leads to another
+        process.
+        """
+        main = self._request_routes.get(node_id)
+        if main is None or main.out.transport is None or main.out.transport.is_closing():
+            return None
+        other = self._mesh.routes.to(node_id, "actor", MEMBER)
+        if other is None or other.boot_id != main.boot_id:
+            return None
+        return other
 
     def peer_up(self, connection: Connection) -> None:
         self._update_route(connection.node_id)
