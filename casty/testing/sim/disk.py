@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-from casty.testing.sim.files import CAPACITY, File, Names, SimulatedDisk, changed, contents_kept
+from casty.testing.sim.files import CAPACITY, File, Names, PossibleContents, SimulatedDisk
 from casty.testing.sim.threads import Threads
 
 SYNCS = frozenset({"sync", "sync_data", "sync_directory"})
@@ -80,11 +80,8 @@ def _kept(file: File, random: Random) -> bytes:
     if chance < 0.3:
         return file.durable
     if chance < 0.5:
-        content = file.durable
-        for change in file.pending:
-            content = changed(content, change)
-        return content
-    return random.choice(contents_kept(file, random))
+        return file.contents_if_synced()
+    return random.choice(PossibleContents(file, random))
 
 
 class ProcessDisk(SimulatedDisk):
