@@ -47,16 +47,18 @@ class Recorder:
     def say_hello(self, process: Process, connection: Connection) -> None:
         if process is connection.dialler:
             for end in (connection.dialler, connection.acceptor):
-                self._record(connection, end, CODEC.encode(self._hello(end)))
+                self._record(connection, end, CODEC.encode(self._hello(end, "raft")))
+                if connection.companion is not None:
+                    self._record(connection.companion, end, CODEC.encode(self._hello(end, "actor")))
         self._say_hello(process, connection)
 
-    def _hello(self, process: Process) -> Hello:
+    def _hello(self, process: Process, lane: str) -> Hello:
         server = process.server
         size = self._world.plan.options.expected_size
         configuration = process.raft.configuration
         cluster_id = configuration.cluster_id if configuration is not None else None
         return Hello(
-            server.node_id, "casty", server.store_id, process.boot_id, "raft", "127.0.0.1:1", size, cluster_id
+            server.node_id, "casty", server.store_id, process.boot_id, lane, "127.0.0.1:1", size, cluster_id
         )
 
     def send(self, connection: Connection, there: bool, message: Message) -> None:

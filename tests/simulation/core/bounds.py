@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 ENTRY_MAX = 600
-"""An upper bound on the size of a simulated log entry, in bytes."""
+"""An upper bound on the size of a simulated log entry in bytes, apart from the padding of a large command."""
 
 
 def require_bounds(process: Process) -> None:
@@ -25,6 +25,7 @@ def require_bounds(process: Process) -> None:
     state = process.raft._state
     options = state.options
     log = state.log
+    entry_max = ENTRY_MAX + process.world.plan.large_command_bytes
     if state.leadership is None:
         if state.incoming is not None and state.incoming.size > state.incoming.snapshot.size:
             raise Violation(
@@ -35,11 +36,11 @@ def require_bounds(process: Process) -> None:
     if state.commit_index < log.last_index:
         first = Index(max(state.commit_index, process.inherited, log.base_index) + 1)
         backlog = log.size_of(first, log.last_index) if first <= log.last_index else 0
-        if backlog > options.uncommitted_bytes_max + 2 * ENTRY_MAX:  # one more command, and one configuration
+        if backlog > options.uncommitted_bytes_max + 2 * entry_max:  # one more command, and one configuration
             raise Violation("the backlog is bounded", f"{backlog} bytes are not committed at {process.server}")
     for progress in state.leadership.progress.values():
         if progress.inflight or progress.transfer is not None:
-            _require_bounded_in_flight(progress, options, log)
+            _require_bounded_in_flight(progress, options, log, entry_max)
 
 
 def require_short_log_if_alone(process: Process, snapshot_index: int, base_index: int) -> None:
@@ -59,7 +60,7 @@ def require_short_log_if_alone(process: Process, snapshot_index: int, base_index
         raise Violation("a sole member's log is bounded", text)
 
 
-def _require_bounded_in_flight(progress: Progress, options: Options, log: Log) -> None:
+def _require_bounded_in_flight(progress: Progress, options: Options, log: Log, entry_max: int) -> None:
     """Check that the data in flight to one follower stays within the leader's limits."""
     inflight = progress.inflight
     transfer = progress.transfer
@@ -70,7 +71,7 @@ def _require_bounded_in_flight(progress: Progress, options: Options, log: Log) -
             size += request.size
         elif first <= request.last:
             size += log.size_of(first, request.last)
-    if size > max(options.inflight_bytes_max, ENTRY_MAX) or len(inflight) > INFLIGHT_REMEMBERED:
+    if size > max(options.inflight_bytes_max, entry_max) or len(inflight) > INFLIGHT_REMEMBERED:
         text = f"{size} bytes in {len(inflight)} requests to {progress.server}"
         raise Violation("in-flight requests are bounded", text)
     if transfer is not None and (transfer.offset or 0) > transfer.snapshot.size:

@@ -44,10 +44,10 @@ class Clients:
         self._index_of: dict[bytes, int] = {}
         """The log index of each committed command, keyed by its data."""
 
-    def propose(self, process: Process, bytes_max: int) -> Command:
-        """Propose a new unique command to `process`, padded with up to `bytes_max` bytes."""
+    def propose(self, process: Process, bytes_max: int, *, bytes_min: int = 0) -> Command:
+        """Propose a new unique command to `process`, padded with `bytes_min` to `bytes_max` bytes."""
         number = len(self.commands)
-        padding = self.rng.randint(0, bytes_max) if bytes_max else 0
+        padding = self.rng.randint(bytes_min, bytes_max) if bytes_max else 0
         command = Command(number, f"c{number}.".encode() + b"x" * padding, process)
         command.asked_at = process.world.schedule.now
         command.after = dict(self._acknowledged)

@@ -4,6 +4,9 @@ Each end of a connection closes separately, so connections can be half-open. The
 replies return on the same connection (PEER-6). A process that cannot dial a peer sends its requests on a
 connection that the peer dialed (PEER-13). As in TCP, messages arrive once and in order, unless the plan enables
 loss, duplication or reordering.
+
+If the plan limits the bandwidth, entries and snapshot chunks take time to transmit, and later messages on their
+connection wait behind them. Each connection then has a companion for out-of-band heartbeats (LEADER-14).
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from casty.network.address_book import Dial
 from casty.raft.events import Connected, Disconnected, Discovered, LeaderDown, LostData
+from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message, TimeoutNow
 from casty.raft.types import NodeId, ServerId
 from tests.simulation.core.contacts import Contacts
@@ -60,6 +64,12 @@ class Connection:
     """The ends whose handshake had no cluster id, and from which no leader request has arrived yet
     (PEER-20).
     """
+    busy_until: dict[bool, int] = field(default_factory=dict[bool, int])
+    """When all data sent so far will have been transmitted, keyed by whether it goes to the acceptor."""
+    companion: Connection | None = None
+    """The connection between the same processes that carries out-of-band heartbeats, if the plan needs one."""
+    is_out_of_band: bool = False
+    """Whether this is a companion. Like a real node's actor connection, it survives the loss of the other."""
 
     def request_sent_at(self, receiver: Process, seq: int) -> int:
         """Return the time at which request `seq` was sent to `receiver`, or 0 if it is unknown."""
@@ -72,6 +82,13 @@ class Connection:
         return self.acceptor if process is self.dialler else self.dialler
 
 
+def _payload_bytes(message: Message) -> int:
+    """Return the size of the entries or snapshot data in a message."""
+    if isinstance(message, AppendEntriesRequest):
+        return sum(map(size_of, message.entries))
+    return len(message.data) if isinstance(message, InstallSnapshotRequest) else 0
+
+
 class Network:
     """The connections between all simulated processes, and the partitions that affect them."""
 
@@ -80,10 +97,13 @@ class Network:
         self.calm = False
         """Whether faults have ended, so that messages are no longer lost, duplicated or reordered."""
         self.slowed_until = 0
+        self.loses_next_chunk = False
+        """Whether the next snapshot chunk is lost, even if the network is calm."""
         self.open: list[Connection] = []
         self._made = 0
         self._cut: dict[tuple[Host, Host], int] = {}
         self._congested: dict[tuple[Host, Host], None] = {}  # a dict, for deterministic order
+        self._blocked: Host | None = None
         self._contacts: dict[Process, Contacts] = {}
         self._after = world.schedule.after
 
@@ -124,6 +144,16 @@ class Network:
     def relieve(self, source: Host, target: Host) -> None:
         """End the congestion from `source` to `target`, and deliver the delayed messages at once."""
         self._congested.pop((source, target), None)
+        for connection in self.open:
+            self._release(connection)
+
+    def block(self, source: Host) -> None:
+        """Delay all messages from `source`, except those out of band, until `unblock` is called."""
+        self._blocked = source
+
+    def unblock(self) -> None:
+        """Deliver the messages that `block` has delayed."""
+        self._blocked = None
         for connection in self.open:
             self._release(connection)
 
@@ -337,6 +367,9 @@ class Network:
                 self._close(older, acceptor)
                 break
         connection = Connection(self._made, dialler, acceptor, dial)
+        if self.world.plan.bandwidth:
+            self._made += 1
+            connection.companion = Connection(self._made, dialler, acceptor, dial, is_out_of_band=True)
         self.open.append(connection)
         for process in (dialler, acceptor):
             self._say_hello(process, connection)
@@ -471,10 +504,20 @@ class Network:
 
     # --------------------------------------------------------------------------------------------- delivery
 
-    def request(self, process: Process, to: ServerId, message: Message) -> None:
-        """Send a request on the current route to server `to`, or drop it if there is none."""
+    def route(self, process: Process, to: ServerId) -> Connection | None:
+        """Return the connection that carries the requests of `process` to server `to`, if there is one."""
         peer = self._contacts[process].peer_at(to)
-        connection = peer.route if peer is not None else None
+        return peer.route if peer is not None else None
+
+    def request(self, process: Process, to: ServerId, message: Message, *, is_out_of_band: bool) -> None:
+        """Send a request on the current route to server `to` or on its companion. Drop it if there is none."""
+        connection = self.route(process, to)
+        if connection is not None and is_out_of_band:
+            self.world.counters.add("out-of-band heartbeats")
+            connection = connection.companion
+        if self.loses_next_chunk and isinstance(message, InstallSnapshotRequest) and message.data:
+            self.loses_next_chunk = False
+            return
         if connection is not None:
             to_acceptor = process is connection.dialler
             if not isinstance(message, TimeoutNow):
@@ -489,13 +532,14 @@ class Network:
         self.world.counters.add("messages")
         plan = self.world.plan
         rng = self.world.rng
+        wait = self._transmit(connection, to_acceptor, message) if plan.bandwidth else 0
         if not self.calm:
             if plan.loss and rng.random() < plan.loss:
                 return
             if plan.duplication and rng.random() < plan.duplication:
-                self._after(self._delay(), self._arrive, connection, to_acceptor, message)
+                self._after(wait + self._delay(), self._arrive, connection, to_acceptor, message)
         now = self.world.schedule.now
-        at = now + self._delay()
+        at = now + wait + self._delay()
         if self.calm or not plan.reordering or rng.random() >= plan.reordering:
             at = max(
                 at, connection.last_arrival_at_acceptor if to_acceptor else connection.last_arrival_at_dialer
@@ -506,6 +550,20 @@ class Network:
                 connection.last_arrival_at_dialer = at
         self._after(at - now, self._arrive, connection, to_acceptor, message)
 
+    def _transmit(self, connection: Connection, to_acceptor: bool, message: Message) -> int:
+        """Queue a message on a slow link, and return the milliseconds until its last byte has left."""
+        plan = self.world.plan
+        now = self.world.schedule.now
+        start = max(now, connection.busy_until.get(to_acceptor, 0))
+        end = start + _payload_bytes(message) * plan.options.election_ms // plan.bandwidth
+        connection.busy_until[to_acceptor] = end
+        return end - now
+
+    def _is_connected(self, process: Process, other: Process) -> bool:
+        """Return whether `process` still has a connection to `other`, not counting companions."""
+        peer = self._contacts[process].peer_at(other.server)
+        return peer is not None and peer.process is other and bool(peer.connections)
+
     def _arrive(self, connection: Connection, to_acceptor: bool, message: Message) -> None:
         source = connection.dialler
         target = connection.acceptor
@@ -513,8 +571,11 @@ class Network:
             source, target = target, source
         if not connection.is_open_at(target) or not target.alive:
             return
+        if connection.is_out_of_band and not self._is_connected(target, source):
+            return
         way = source.host, target.host
-        is_congested = way in self._congested
+        is_blocked = source.host is self._blocked and not connection.is_out_of_band
+        is_congested = is_blocked or way in self._congested
         waits = connection.held and any(direction is to_acceptor for direction, _ in connection.held)
         if waits or is_congested or way in self._cut:
             if self.world.plan.holds or is_congested:
@@ -533,6 +594,8 @@ class Network:
         connection.held = []
         for to_acceptor, message in held:
             self._arrive(connection, to_acceptor, message)
+        if connection.companion is not None:
+            self._release(connection.companion)
 
     # ------------------------------------------------------------------------------------------------- times
 

@@ -143,6 +143,18 @@ class Plan:
     """The maximum time that reading old entries or a snapshot chunk from disk takes."""
     leaves_behind: bool = False
     """Whether one server stays down while all the other members that it knows are replaced (FORM-7)."""
+    bandwidth: int = 0
+    """The bytes of entries and snapshots that a connection carries per election timeout, or 0 for no limit."""
+
+    @property
+    def large_command_bytes(self) -> int:
+        """The size of a command that takes four election timeouts to arrive, or 0 with unlimited bandwidth."""
+        return 4 * self.bandwidth
+
+    @property
+    def snapshot_bytes_min(self) -> int:
+        """The size to which snapshots are padded, so that on a slow link they fill more than one chunk."""
+        return self.options.chunk_bytes_max + self.bandwidth if self.bandwidth else 0
 
 
 ELECTION_MIN = 300
@@ -163,7 +175,42 @@ def draw_plan(seed: int) -> Plan:
     plan = _with_reads(plan, Random(f"reads {seed % VARIATION}"))
     plan = replace(plan, has_readers=seed % 5 in (1, 2, 3))
     plan = _with_little_memory(plan, Random(f"memory {seed % VARIATION}"))
-    return replace(_with_one_left_behind(plan, Random(f"left behind {seed % VARIATION}")), seed=seed)
+    plan = _with_one_left_behind(plan, Random(f"left behind {seed % VARIATION}"))
+    if seed % VARIATION % 9 == 6:  # a fixed share, so that every short range of seeds has slow links
+        plan = _with_slow_links(plan, Random(f"slow links {seed % VARIATION}"))
+    return replace(plan, seed=seed)
+
+
+def _with_slow_links(plan: Plan, rng: Random) -> Plan:
+    """Limit the bandwidth and make round trips long, as between regions. See `slow_links.py` for the checks.
+
+    Disks are fast and clocks are accurate, so that those checks can blame any needless election on the links.
+    """
+    election = plan.options.election_ms
+    slow_link_bytes = rng.choice((300, 2000))
+    bandwidth = rng.choice((3, 4, 8)) * slow_link_bytes
+    delay = rng.randint(election // 12, election // 7)
+    options = replace(
+        plan.options,
+        expected_size=5 if plan.options.expected_size >= 5 else 3,
+        slow_link_bytes=slow_link_bytes,
+        chunk_bytes_max=3 * bandwidth,  # a chunk takes longer to arrive than the leader waits for a small one
+        inflight_bytes_max=min(plan.options.inflight_bytes_max, 6 * bandwidth),
+        uncommitted_bytes_max=min(plan.options.uncommitted_bytes_max, 6 * bandwidth),
+        kept_entries=0,
+    )
+    return replace(
+        plan,
+        options=options,
+        bandwidth=bandwidth,
+        latency=(delay, delay + delay // 4),
+        memory_only=False,
+        fsync=(1, 5),
+        skew=min(plan.skew, 20),
+        snapshot_every=rng.choice((10, 30)),
+        mixed_limits=False,
+        firewalls=False,
+    )
 
 
 def _with_one_left_behind(plan: Plan, rng: Random) -> Plan:

@@ -18,6 +18,7 @@ from casty.raft.events import (
     Ready,
     Received,
     Restored,
+    Route,
     SnapshotTaken,
     Status,
     Stored,
@@ -120,6 +121,8 @@ class Process:
         """For each vote request received while FRESH, the sets of discovered servers at each delivery."""
         self.transfers_sent = 0
         """The number of TimeoutNow messages that this process has sent to transfer its leadership."""
+        self.abandoned_terms: set[int] = set()
+        """The terms in which this process has abandoned a pre-vote round in favor of another server's."""
         self.barriers: list[Barrier] = []
         self.model: ClusterModel | None = None
         self.chain = LogHashChain()
@@ -173,10 +176,31 @@ class Process:
         self._record_event(event)
         if self.barriers:
             self.world.barriers.on_event(self, event)
+        if isinstance(event, Received) and isinstance(event.message, PreVoteRequest):
+            self._step_pre_vote_request(event)
+            return
         loses_leader = isinstance(event, LeaderDown) and event.server == self.raft.leader
         self.raft.step(event, self.clock())
         if loses_leader:
             self._require_fast_failover()
+
+    def _step_pre_vote_request(self, event: Received) -> None:
+        """Pass a pre-vote request to the core, and check that it costs at most one round per term (PREVOTE-1).
+
+        The server must also keep its role: as a follower, it would report the leader that it has given up.
+        """
+        state = self.raft._state
+        role = state.role
+        had_round = state.vote_round is not None
+        self.raft.step(event, self.clock())
+        if state.role is not role:
+            raise Violation("a pre-vote request changes no role", f"{self.server}: {role}, then {state.role}")
+        if had_round and state.vote_round is None:
+            if state.term in self.abandoned_terms:
+                text = f"{self.server} abandons a second round in term {state.term}"
+                raise Violation("no server can block elections", text)
+            self.abandoned_terms.add(state.term)
+            self.world.counters.add("pre-vote rounds abandoned")
 
     def _require_fast_failover(self) -> None:
         """Check that a follower gives up a leader that is down, and campaigns early if it votes (ELECT-1)."""
@@ -359,7 +383,8 @@ class Process:
         if isinstance(outgoing.via, Connection):
             self.world.network.reply(outgoing.via, self, outgoing.message)
         else:
-            self.world.network.request(self, outgoing.to, outgoing.message)
+            is_out_of_band = outgoing.via is Route.OUT_OF_BAND
+            self.world.network.request(self, outgoing.to, outgoing.message, is_out_of_band=is_out_of_band)
 
     def receive(self, sender: ServerId, message: Message, via: Connection) -> None:
         if self.world.trace is not None:
@@ -400,7 +425,7 @@ class Process:
         if not is_damaged or present is None or present.last_included_index < snapshot.last_included_index:
             return False
         self.world.counters.add("damaged snapshots")
-        data = self.machine.serialize(self.world.plan.snapshot_padding).ljust(snapshot.size + 1, b".")
+        data = self._serialize().ljust(snapshot.size + 1, b".")
         self.handle(SnapshotTaken(self.host.disk.store.save_snapshot(present, [data])))
         return True
 
@@ -483,8 +508,13 @@ class Process:
         if snapshot is None:
             return
         self._saving = True
-        data = self.machine.serialize(plan.snapshot_padding)
+        data = self._serialize()
         self.world.schedule.after(self.host.disk.latency(), self._saved, snapshot, data)
+
+    def _serialize(self) -> bytes:
+        """Return the applied state as snapshot data, padded as the plan says."""
+        plan = self.world.plan
+        return self.machine.serialize(plan.snapshot_padding).ljust(plan.snapshot_bytes_min, b".")
 
     def _snapshot_metadata(self) -> Snapshot | None:
         """Return snapshot metadata for the applied state, or None if a pending restore has superseded it."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from tests.simulation.core.liveness import require_liveness
 from tests.simulation.core.plan import draw_plan
+from tests.simulation.core.slow_links import require_steady_cluster
 from tests.simulation.core.stale_disks import ALWAYS_ENFORCED
 from tests.simulation.core.states import Situation
 from tests.simulation.core.violation import Violation
@@ -92,8 +93,10 @@ def _is_below_floor(world: World) -> bool:
 
 def run_world(world: World) -> str:
     """Inject faults for the planned duration, heal them, and return the verdict of the liveness checks."""
+    if world.plan.bandwidth:
+        require_steady_cluster(world)
     world.begin()
-    world.schedule.run(world.plan.duration)
+    world.schedule.run(world.schedule.now + world.plan.duration)
     for _ in range(EXTENSIONS_MAX):
         if not _is_below_floor(world):
             break

@@ -17,7 +17,7 @@ def calm_plan(seed: int) -> Plan:
     options = replace(plan.options, expected_size=3, election_ms=1000, heartbeat_ms=300)
     plan = replace(plan, options=options, memory_only=False, latency=(1, 3), fsync=(1, 3), faults=())
     plan = replace(plan, loss=0.0, duplication=0.0, reordering=0.0, stalls=0.0, resets_every=0, skew=0)
-    return replace(plan, extra_first=False, late_starts=50, drain_lag=0)
+    return replace(plan, extra_first=False, late_starts=50, drain_lag=0, bandwidth=0)
 
 
 def leader_of(world: World) -> Process:

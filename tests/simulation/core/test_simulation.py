@@ -14,7 +14,7 @@ from tests.simulation.core.run import run_seed
 from tests.simulation.core.stale_disks import STALE_DISK_ADMITTED
 from tests.support import ROOT, SEEDS_FACTOR
 
-SEEDS = range(5, 45)
+SEEDS = range(61)
 """A range of seeds in which each kind of fault occurs in more than one run."""
 SEEDS_PER_CHUNK = 10
 CHUNKS = 5 * SEEDS_FACTOR if SEEDS_FACTOR > 1 else 1
@@ -66,6 +66,9 @@ def test_seeds_cover_every_kind_of_fault() -> None:
     assert counts["leaders cut off"] > 0
     assert counts["entries came late"] > 0
     assert counts["requests on accepted connections"] > 0
+    assert counts["clusters checked on slow links"] > 1
+    assert counts["out-of-band heartbeats"] > 0
+    assert counts["pre-vote rounds abandoned"] > 0
 
 
 @pytest.mark.slow
@@ -85,7 +88,7 @@ def test_stale_copies_of_disks_are_detected() -> None:
 
 def test_an_old_copy_that_came_in_has_its_own_verdict() -> None:
     """A run in which a stale disk was admitted gets a special verdict instead of failing."""
-    assert run_seed(1011).verdict == STALE_DISK_ADMITTED
+    assert run_seed(378).verdict == STALE_DISK_ADMITTED
 
 
 @pytest.mark.slow

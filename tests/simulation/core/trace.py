@@ -5,7 +5,7 @@ from __future__ import annotations
 from logging import getLevelName
 from typing import TYPE_CHECKING
 
-from casty.raft.events import Committed, Ready, Restored, Stored
+from casty.raft.events import Committed, Ready, Restored, Route, Stored
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -49,7 +49,8 @@ class Trace:
         if ready.write is not None:
             say(f"{head}write {describe_write(ready.write)}")
         for outgoing in ready.messages:
-            say(f"{head}-> {outgoing.to}  {describe(outgoing.message)}")
+            route = "  (out of band)" if outgoing.via is Route.OUT_OF_BAND else ""
+            say(f"{head}-> {outgoing.to}  {describe(outgoing.message)}{route}")
         for effect in ready.apply:
             say(f"{head}{describe_effect(effect)}")
         for outcome in ready.outcomes:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 COMMANDS_ENOUGH = 300
 """The number of committed commands after which clients slow down, because more rarely find new bugs."""
+LARGE_COMMANDS = 0.03
+"""The share of commands on slow links that may take several election timeouts to arrive."""
 NAMES = [*ascii_lowercase, *(first + second for first in ascii_lowercase for second in ascii_lowercase)]
 
 
@@ -207,9 +209,15 @@ class World:
             burst = self.plan.burst_max if process.status.role is Role.LEADER else 1
             for _ in range(self.rng.randint(1, burst)):
                 if process.alive and not process.has_disk_error:
-                    self.clients.propose(process, self.plan.command_bytes_max)
+                    self.clients.propose(process, self._command_bytes_max())
         enough = self.counters["commands committed"] > COMMANDS_ENOUGH
         self.schedule.after(self.rng.randint(1, 2 * self.plan.command_every) * (8 if enough else 1), self._work)
+
+    def _command_bytes_max(self) -> int:
+        """Draw the size limit of the next command, which on slow links is occasionally large."""
+        if self.plan.bandwidth and self.rng.random() < LARGE_COMMANDS:
+            return self.plan.large_command_bytes
+        return self.plan.command_bytes_max
 
     def pause_faults(self) -> None:
         """Stop injecting faults and repair the current ones, until the fault injector is started again."""
