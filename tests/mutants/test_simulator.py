@@ -19,6 +19,9 @@ QUICK = (
     "says installed before that is durable",
     "heartbeats do not restart the timer",
     "locks a list after a majority's pre-vote",
+    "sends no out-of-band heartbeats",
+    "resends a large chunk that is still in flight",
+    "never abandons a pre-vote round",
 )
 SLOWER = ("acknowledgements of learners count", "takes a durable term back")
 CHOSEN = (*QUICK, *SLOWER) if SEEDS_FACTOR > 1 else QUICK
