@@ -222,7 +222,7 @@ class Route(Enum):
     """A way to reach a server, other than the connection that carries the requests to it in order."""
 
     OUT_OF_BAND = "out of band"
-    """Another connection to the same process, which that data cannot delay (see `casty.raft.out_of_band`)."""
+    """Another connection to the same process, which those requests cannot delay (`casty.raft.out_of_band`)."""
 
 
 class Outgoing(NamedTuple):

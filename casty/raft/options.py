@@ -27,10 +27,7 @@ class Options:
     inflight_bytes_max: int = 8 << 20
     """Maximum entry data in flight per follower: half the backlog at which a connection is closed."""
     slow_link_bytes: int = 64 << 10
-    """How much the slowest supported connection carries in one election timeout (spec LEADER-14).
-
-    If more than this is in flight to a follower, a heartbeat behind it may arrive too late.
-    """
+    """How much the slowest supported connection carries in one election timeout (spec LEADER-14)."""
     log_memory_bytes: int = 64 << 20
     """Memory limit for log entries.
 
@@ -57,6 +54,14 @@ class Options:
     """Whether the leader automatically replaces a member that returns with new storage (spec MEMBERS-12)."""
     snapshot_bytes_max: int = 1 << 40
     """Maximum size of an incoming snapshot. A larger one is refused at its first chunk."""
+
+    @property
+    def blocking_bytes(self) -> int:
+        """How much data can be in flight to a follower before a heartbeat behind it may arrive too late.
+
+        That data takes half an election timeout. The other half allows for the age of the previous heartbeat.
+        """
+        return self.slow_link_bytes // 2
 
     def __post_init__(self) -> None:
         for name in (

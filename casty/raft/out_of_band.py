@@ -6,9 +6,10 @@ healthy leader, and reads would wait for the data too. While that much data is i
 heartbeats on another connection.
 
 Such a heartbeat names index 0, which matches every log, so it may arrive in any order. Its answer proves one
-thing: the follower was in this term after the heartbeat was sent. That is enough to keep the quorum (LEADER-4)
-and to confirm a read (READ-2). It proves nothing about the follower's log or about the connection that carries
-the data, so it never changes a match index, a next index or the commit index.
+thing: the follower was in this term after the heartbeat was sent. That is enough to keep the quorum (LEADER-4),
+to confirm a read (READ-2), and to count the follower as alive in a membership change (MEMBERS-9). It proves
+nothing about the follower's log or about the connection that carries the data, so it never changes a match
+index, a next index or the commit index.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ def needs_out_of_band_heartbeat(state: State, progress: Progress) -> bool:
     options = state.options
     if progress.transfer is not None and progress.transfer.large_chunk is not None:
         oldest_bytes = progress.transfer.large_chunk.size
-    elif progress.inflight.size > options.slow_link_bytes:
-        oldest_bytes = next(iter(progress.inflight.values())).size
+    elif progress.inflight.size > options.blocking_bytes:
+        oldest_bytes = next(flight.size for flight in progress.inflight.values() if flight.size)
     else:
         return False
     if not progress.is_connection_proven:

@@ -17,7 +17,7 @@ from casty.raft.events import LoadChunk
 from casty.raft.types import Entry, Index, Millis, ServerId, Snapshot
 
 INFLIGHT_REMEMBERED = 256
-"""Maximum number of unanswered requests tracked per follower. Responses to older ones are ignored."""
+"""Maximum number of unanswered requests tracked per follower. Responses to others are ignored."""
 
 
 class Mode(Enum):
@@ -52,11 +52,15 @@ class InflightWindow(dict[int, InflightRequest]):
         self.size = 0
 
     def add(self, seq: int, flight: InflightRequest) -> None:
-        """Track a request that is being sent."""
+        """Track a request that is being sent.
+
+        If the window is full, forget the oldest heartbeat. Entries may still be arriving over a slow link.
+        """
         self[seq] = flight
         self.size += flight.size
         if len(self) > INFLIGHT_REMEMBERED:
-            self.remove(next(iter(self)))
+            heartbeats = (old_seq for old_seq, request in self.items() if not request.size)
+            self.remove(next(heartbeats, next(iter(self))))
 
     def remove(self, seq: int) -> None:
         """Stop tracking a request."""
@@ -77,7 +81,7 @@ class InflightWindow(dict[int, InflightRequest]):
 
 
 class LargeChunk(NamedTuple):
-    """A snapshot chunk that may need more than an election timeout to arrive."""
+    """A snapshot chunk that may take so long to arrive that it delays heartbeats."""
 
     seq: int
     size: int
@@ -111,9 +115,9 @@ class Progress:
     contact: Millis
     """When the follower last responded. A leader needs recent responses from a majority (spec LEADER-4)."""
     last_advance: Millis
-    """When replication last advanced: the follower stored more entries or snapshot data, or lacked nothing."""
+    """When the follower last connected, stored more entries or snapshot data, or was found to lack nothing."""
     is_connection_proven: bool = True
-    """Whether replication has advanced since the follower last reconnected, if it ever has."""
+    """Whether the current connection is known to work. False from a reconnection until replication advances."""
     answered: int = 0
     """The sequence number of the latest AppendEntries request that the follower responded to."""
     asked_at_seq: int = -1

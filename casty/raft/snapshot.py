@@ -158,7 +158,7 @@ def _send(state: State, progress: Progress, transfer: Transfer, offset: int, dat
     seq = state.next_seq()
     transfer.sent_at = state.now
     transfer.seqs.add(seq)
-    if len(data) > state.options.slow_link_bytes:
+    if len(data) > state.options.blocking_bytes:
         transfer.large_chunk = LargeChunk(seq, len(data))
     request = InstallSnapshotRequest(
         term=state.term,

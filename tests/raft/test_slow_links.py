@@ -7,6 +7,7 @@ import pytest
 from casty.raft.events import ReadIndex, ReadRequested, Role, Route
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, VoteRequest
 from casty.raft.options import Options
+from casty.raft.progress import INFLIGHT_REMEMBERED
 from casty.raft.types import Index, Millis, ServerId
 from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, leader, member, only, pre_votes, steady
@@ -35,7 +36,7 @@ def answer_out_of_band(n1: Server, ms: int) -> None:
 # ------------------------------------------------------------------------------------- out-of-band heartbeats
 
 
-@pytest.mark.parametrize(("size", "count"), [(LINK_BYTES // 2, 0), (LINK_BYTES + 1, 1)])
+@pytest.mark.parametrize(("size", "count"), [(LINK_BYTES // 4, 0), (LINK_BYTES // 2, 1)])
 def test_heartbeat_goes_out_of_band_only_behind_much_data(size: int, count: int) -> None:
     """[LEADER-14] [LEADER-1] The extra heartbeat names index 0, and the ordinary one is still sent."""
     n1 = steady(1)
@@ -74,7 +75,7 @@ def test_follower_commits_nothing_because_of_a_heartbeat_for_index_0() -> None:
     assert (n1.commit, n1.raft.leader_commit) == (0, 3)
 
 
-@pytest.mark.parametrize("size_in_timeouts", [1, 3, 10])
+@pytest.mark.parametrize("size_in_timeouts", [1, 3, 100])
 def test_leader_steps_down_if_only_out_of_band_heartbeats_arrive(size_in_timeouts: int) -> None:
     """[LEADER-14] [LEADER-4] The leader waits as long as the oldest request needs on the slowest link."""
     n1 = steady(1)
@@ -94,6 +95,17 @@ def test_out_of_band_heartbeats_continue_while_the_follower_stores_more() -> Non
         answer_out_of_band(n1, 3 * ELECTION)
         n1.receives(N2, yes(request))
     assert (n1.role, n1.commit) == (Role.LEADER, 7)
+
+
+def test_entry_is_committed_although_hundreds_of_heartbeats_have_queued_up_behind_it() -> None:
+    """[LEADER-14] The leader tracks a limited number of requests, and forgets heartbeats before entries."""
+    n1 = steady(1)
+    n1.proposes(bytes(100 * LINK_BYTES))
+    (request,) = n1.appends(N2)
+    answer_out_of_band(n1, 100 * ELECTION)
+    assert len(n1.appends(N2)) > INFLIGHT_REMEMBERED
+    n1.receives(N2, yes(request))
+    assert n1.commit == 3
 
 
 def test_read_is_confirmed_without_waiting_for_a_large_entry() -> None:
