@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from contextvars import ContextVar
 
@@ -14,6 +15,7 @@ from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.replicated.execution.time_limit import TimeLimit
 from tests.cluster.harness import cluster, until, within
+from tests.support import ROOT
 
 pytestmark = pytest.mark.real_time  # The watchdog is a thread that reads the real clock.
 
@@ -63,7 +65,10 @@ async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCa
         await within(sleeper.ask(0.5, timeout=None))  # is not logged again
     first, second = blocks(caplog)
     assert "node n1 was blocked for" in first
-    assert "by actor sleeper on node n1 (" in first
+    assert "by one or more handlers, including actor sleeper on node n1 (" in first
     assert "Sleeper.receive); run blocking code in a thread" in first
+    section, page = re.findall(r'see "(.+)" in the guide (.+)\)', first)[0]
+    assert f"## {section}\n" in (ROOT / page).read_text(encoding="utf-8")
     assert "by the apply callback (" in second
+    assert "semaphore" not in second
     assert {r.levelno for r in caplog.records if "event loop" in r.getMessage()} == {logging.WARNING}
