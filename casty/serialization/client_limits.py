@@ -8,7 +8,8 @@ exempt, because an earlier release may have accepted them.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from decimal import Decimal
 from enum import EnumType, Flag
 from functools import partial
@@ -29,6 +30,15 @@ SAME_HASH_MAX: Final = 16
 
 SET_DEPTH_MAX: Final = 2
 """The maximum nesting of frozensets in a key. Comparing two keys can take time exponential in this depth."""
+
+COMPARED_TWICE: Final = frozenset({p.EXT_COUNTER, p.EXT_DEQUE})
+"""The extension codes of the collections whose `==` compares an item twice.
+
+A `Counter` does so for every count, and a `deque` for the first item that differs.
+"""
+
+COMPARED_TWICE_DEPTH_MAX: Final = 3
+"""The maximum nesting of Counters and deques, whatever lies between them. Each doubles a comparison's time."""
 
 FLAG_BITS_MAX: Final = 64
 """The maximum width of a flag, unless its class has wider members."""
@@ -52,6 +62,20 @@ class LimitedCollectionBuilder:
         self.probes = ProbeBudget()
         self.decoders = {code: partial(self._decode_set, code) for code in (p.EXT_SET, p.EXT_FROZENSET)}
         """Replacements for the decoders of sets in `DECODERS`."""
+        self._compared_twice_depth = 0
+
+    @contextmanager
+    def inside_counter_or_deque(self) -> Generator[None]:
+        """Count one level of nesting while the items of a Counter or deque are decoded."""
+        if self._compared_twice_depth == COMPARED_TWICE_DEPTH_MAX:
+            raise TooSlowError(
+                f"Counters and deques are nested more than {COMPARED_TWICE_DEPTH_MAX} deep; use dicts and lists"
+            )
+        self._compared_twice_depth += 1
+        try:
+            yield
+        finally:
+            self._compared_twice_depth -= 1
 
     def map_of(self, pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
         """Build a dict from decoded key-value pairs, after checking that inserting the keys will be fast."""

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
+import operator
 import weakref
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from enum import IntFlag
-from typing import Any
+from typing import Any, ClassVar, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgpack
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
 
-from casty import SerializationError
+from casty import ApplicationError, SerializationError
 from casty.base import _protocol as p
 from casty.replicated.store.ids import derive, fingerprint
+from casty.serialization.dataclass_codec import deep_copy
+from casty.serialization.extensions import COLLECTIONS
 from casty.serialization.packing import decoding_cost, unpack_untrusted
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
@@ -105,6 +111,8 @@ SLOW: dict[str, Callable[[], object]] = {
     "float and Decimal": lambda: {2.0**-610, Decimal(1)},
     "collisions within collisions": lambda: {frozenset({-1, -2, number}) for number in colliding(2)},
     "nested frozensets": lambda: {nested_sets(3)},
+    "nested Counters": lambda: nest(["Counter"], 4, 0),
+    "nested deques": lambda: nest(["deque"], 4, 0),
     "dict probes": lambda: dict.fromkeys(crowding_keys()),
     "set probes": crowding_elements,
     "wide flag": lambda: Permission(1 << 100),
@@ -222,6 +230,188 @@ def test_nested_optional_fields_are_not_decoded_exponentially_often() -> None:
         data = msgpack.packb([record("Box", {"content?": data}), {0: 0}])
     ValueCodec(types, CodecMode.STATE, make_ref=make_ref).decode(data)
     assert len(made) <= 2
+
+
+class Leaf:
+    """The innermost part of a nested value, which counts the operations that reach it."""
+
+    OPERATIONS_MAX: ClassVar[int] = 4 * p.DEPTH_MAX
+    """Allows a few operations for each level of nesting. Doubling at each level exceeds it after ten."""
+    operations: ClassVar[int] = 0
+
+    def __init__(self, number: int) -> None:
+        Leaf.count()
+        self.number = number
+
+    @staticmethod
+    def count() -> None:
+        Leaf.operations += 1
+        if Leaf.operations > Leaf.OPERATIONS_MAX:
+            raise RuntimeError("too many operations")  # an exponential algorithm would never finish
+
+    def __eq__(self, other: object) -> bool:
+        Leaf.count()
+        return isinstance(other, Leaf) and self.number == other.number
+
+    def __hash__(self) -> int:
+        Leaf.count()
+        return 0  # makes sets and dicts compare unequal leaves
+
+    def __repr__(self) -> str:
+        Leaf.count()
+        return "Leaf"
+
+    def __deepcopy__(self, memo: object) -> Leaf:
+        return Leaf(self.number)
+
+    def encode(self) -> int:
+        Leaf.count()
+        return self.number
+
+
+@dataclass(frozen=True)
+class Frozen:
+    content: Any
+
+
+@dataclass
+class WithPostInit:
+    content: Any
+
+    def __post_init__(self) -> None:
+        """Make the decoder copy and compare the field, to find out whether this method has changed it."""
+
+
+class Row(NamedTuple):
+    content: Any
+
+
+class Validated(BaseModel):
+    content: Any
+
+    @field_validator("content")
+    @classmethod
+    def accept(cls, content: object) -> object:
+        return content
+
+
+@dataclass
+class Custom:
+    """A class that is registered with `encode` and `decode`, so the decoder cannot see its fields."""
+
+    content: Any
+
+
+class WrappingError(ApplicationError):
+    pass
+
+
+CONTAINERS: dict[str, Callable[[Any], object]] = {
+    "list": lambda item: [item],
+    "tuple": lambda item: (item,),
+    "set": lambda item: {item},
+    "frozenset": lambda item: frozenset({item}),
+    "deque": lambda item: deque([item]),
+    "dict": lambda item: {"key": item},
+    "dict key": lambda item: {item: 1},
+    "defaultdict": lambda item: defaultdict(list, key=item),
+    "Counter": lambda item: Counter({"key": item}),
+    "Counter key": lambda item: Counter({item: 1}),
+    "dataclass": Frozen,
+    "post-init": WithPostInit,
+    "named tuple": Row,
+    "model": lambda item: Validated(content=item),
+    "custom": Custom,
+    "error": WrappingError,
+}
+"""Every way in which a client's value can contain another value."""
+
+
+def nest(containers: Iterable[str], depth: int, value: object) -> object:
+    """Wrap `value` in `depth` containers, taking the names in `containers` in rotation."""
+    for name in itertools.islice(itertools.cycle(containers), depth):
+        value = CONTAINERS[name](value)
+    return value
+
+
+def cheaply[T](operation: Callable[..., T], *arguments: object) -> T:
+    """Call `operation`, and fail if it reaches a `Leaf` too often, even if it handles the leaf's error."""
+    Leaf.operations = 0
+    try:
+        return operation(*arguments)
+    finally:
+        operations, Leaf.operations = Leaf.operations, 0
+        assert operations <= Leaf.OPERATIONS_MAX, f"{operation} is too slow"
+
+
+def check_deepest_accepted_value(containers: Iterable[str], mode: CodecMode) -> None:
+    """Nest `containers` as deeply as a client may, and check that everything a node does with that is cheap."""
+    types = TypeRegistry()
+    for cls in (Frozen, WithPostInit, Row, Validated, WrappingError):
+        types.register(cls)
+    types.register(Leaf, encode=Leaf.encode, decode=Leaf)
+    types.register(Custom, encode=lambda custom: custom.content, decode=Custom)
+    values = ValueCodec(types, mode)
+
+    def receive(depth: int, number: int) -> object:
+        sent = cheaply(nest, containers, depth, Leaf(number))
+        return cheaply(values.decode_limited, cheaply(values.encode, sent))
+
+    def is_refused(depth: int) -> bool:
+        try:
+            receive(depth, 0)
+        except (SerializationError, TypeError):  # a TypeError means that a key is not hashable
+            return True
+        return False
+
+    # Search upward, because the sender's own test decoding has no limits, and may be slow far beyond them.
+    too_deep = 2
+    while not is_refused(too_deep):
+        too_deep *= 2
+    depth = bisect.bisect_left(range(too_deep), True, lo=too_deep // 2, key=is_refused) - 1
+    assert depth >= 1
+    value = receive(depth, 0)
+    cheaply(operator.eq, value, receive(depth, 0))
+    cheaply(operator.eq, value, receive(depth, 1))
+    cheaply(values.decode, cheaply(values.encode, value))
+    cheaply(values.copier.copy, value, object)
+    cheaply(deep_copy, value)
+    with suppress(RecursionError):  # the deepest values may exceed Python's limit, which is quick too
+        assert len(cheaply(repr, value)) < 100 * depth
+    with suppress(TypeError):  # the value is not hashable
+        cheaply(hash, value)
+
+
+def test_every_supported_collection_is_among_the_nested_containers() -> None:
+    assert {type(wrap(0)) for wrap in CONTAINERS.values()} >= COLLECTIONS.keys()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.STATE])
+@pytest.mark.parametrize("container", CONTAINERS)
+def test_container_nested_to_the_limit_is_cheap_to_handle(container: str, mode: CodecMode) -> None:
+    """CLIENT-6: Decoding, comparing, hashing, copying, printing and encoding never take exponential time."""
+    check_deepest_accepted_value([container], mode)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.STATE])
+@pytest.mark.parametrize("containers", list(itertools.combinations(CONTAINERS, 2)), ids=" in ".join)
+@pytest.mark.slow_except("*deque*.STATE", "*Counter in*.STATE")
+def test_mixed_containers_nested_to_the_limit_are_cheap_to_handle(
+    containers: tuple[str, str], mode: CodecMode
+) -> None:
+    """CLIENT-6: A client cannot evade a limit on nesting by alternating between two containers."""
+    check_deepest_accepted_value(containers, mode)
+
+
+def test_only_the_nesting_of_counters_and_deques_is_limited() -> None:
+    """CLIENT-6: Neither the siblings of a collection nor an earlier, refused value count toward its depth."""
+    values = codec()
+    with pytest.raises(SerializationError, match="nested more than 3 deep; use dicts and lists"):
+        values.decode_limited(values.encode(nest(["Counter", "deque"], 4, 0)))
+    siblings = [nest(["Counter", "deque"], 3, 0)] * 10
+    assert values.decode_limited(values.encode(siblings)) == siblings
 
 
 def test_time_zones_are_read_from_disk_once() -> None:
