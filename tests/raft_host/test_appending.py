@@ -264,8 +264,10 @@ async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is
         alone.set_apply_callback(applied.append)
         with pytest.raises(
             SerializationError, match=r"type .*test_appending:Order may be unknown to other members"
-        ):
+        ) as raised:
             await alone.append_command({"orders": [Order("tea")]})
+        assert "the apply callback with it, or call system.register_type(Order)" in str(raised.value)
+        assert "replicate" not in str(raised.value)
         alone.register_type(Order)
         assert await alone.append_command({"orders": [Order("tea")]})
     assert applied == [{"orders": [Order("tea")]}]

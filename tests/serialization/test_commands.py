@@ -11,11 +11,13 @@ from typing import Any, ClassVar
 import msgpack
 import pytest
 
+from casty import ActorFailedError, DistributedActorSystem, Job, ReplicatedActor, ReplicatedContext
 from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.serialization.views import ActorTypes
+from casty.testing import Cluster
 from tests.wire.nodes import value_codec
 
 
@@ -249,3 +251,40 @@ def test_type_loaded_after_the_callback_was_set_is_not_a_command(monkeypatch: py
         codec.encode(late(1))
     registry.admit_commands(apply)
     assert codec.decode(codec.encode(late(1))) == late(1)
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    """A job class that the test moves to a package that the actor's setup does not cover."""
+
+
+class Sender(ReplicatedActor[str]):
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        ctx.enqueue(Mail())
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("failing_actors")
+async def test_error_for_an_unregistered_job_class_gives_advice_that_works_for_an_actor(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The advice does not mention the apply callback, which a program with replicated actors does not have."""
+    monkeypatch.setitem(sys.modules, "mail", module := ModuleType("mail"))
+    monkeypatch.setattr(module, "Mail", Mail, raising=False)
+    monkeypatch.setattr(Mail, "__module__", "mail")
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("sender", Sender)
+
+    def setup_as_advised(system: DistributedActorSystem) -> None:
+        system.register_type(Mail)
+        setup(system)
+
+    system = await cluster.start(1, setup)
+    sender = system.ref("sender/1", Sender)
+    with pytest.raises(ActorFailedError, match=r"call system\.register_type\(Mail\) on every member") as raised:
+        await sender.ask("send")
+    assert "callback" not in str(raised.value)
+
+    await cluster.restart("n1", setup_as_advised)
+    await sender.ask("send")
