@@ -78,7 +78,7 @@ class ReadinessChanged:
 
     Args:
         is_ready: Whether the node has become ready under the current leader. Always `False` while no leader
-            is known, and on a non-member node.
+            is known, on a non-member node, and on a member that has been removed.
     """
 
     is_ready: bool

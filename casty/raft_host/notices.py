@@ -101,6 +101,7 @@ def _membership_line(
             if now.learners:
                 text += f", its learners {_names(now.learners)}"
             if me in before.servers and me not in now.servers:
+                level = logging.WARNING
                 text += ". This node was removed: it no longer receives the log"
         case ChangeBegun(add, remove):
             changes = [f"{verb} {_names(ids)}" for verb, ids in (("add", add), ("remove", remove)) if ids]

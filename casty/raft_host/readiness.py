@@ -88,7 +88,7 @@ class Readiness(MeshObserver):
             self._loop.post(BarrierLifted(waiter))
 
     async def _become_ready(self, waiter: ReadyWaiter) -> bool:
-        """Wait for the state machine to catch up. Return False if the leader was lost in the meantime."""
+        """Wait for the state machine to catch up. Return False if the node has no leader or was removed."""
         await self._node.require_running("wait_ready()")
         raft = self._loop.raft
         applier = self._applier
@@ -104,7 +104,12 @@ class Readiness(MeshObserver):
         else:
             self._set_barrier(waiter, raft)
         await applier.calls.outcome(applier.applied(await waiter.passed))
-        return self._loop.raft is not None and self._loop.raft.leader is not None
+        raft = self._loop.raft
+        if raft is None or raft.leader is None:
+            return False
+        # A removed member briefly hears from the leader, so it can catch up with its own removal. A removed
+        # leader has the whole log until it steps down.
+        return self._cluster.is_listed or raft.leader == raft.me
 
     def _set_barrier(self, waiter: ReadyWaiter, raft: Raft) -> None:
         self._loop.post(BarrierSet(waiter))
@@ -182,6 +187,8 @@ class Readiness(MeshObserver):
             return applier.monitor.explain(f"{known}; {progress}{needs}")
         if raft.awaits_replacement:
             return f"{known}; the cluster has not replaced this node's lost storage"
+        if not self._cluster.is_listed:
+            return f"{known}, but this node is not a member of the cluster"
         if raft.commit_index < raft.leader_commit:
             return f"{known}; {raft.commit_index:,} of {raft.leader_commit:,} entries are committed here"
         return f"{known}, but has not reported its commit index since the call"

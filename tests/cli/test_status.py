@@ -189,3 +189,20 @@ async def test_restarted_member_is_not_listed_twice(cluster: Cluster, system: Di
         await cluster.kill(node)
         await cluster.restart(node)
         assert (await fetch_report(system)).exit_status == 0
+
+
+async def test_removed_member_is_reported_as_not_a_member(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    await system.change_members(remove=["n3"])
+    report = await fetch_report(system)
+    assert list(report.members) == ["n1", "n2"]
+    assert "n3 is not a member. Stop it, or add it" in format_report(report, "")
+
+    restarting = asyncio.create_task(cluster.restart("n3"))  # waits until the node is ready
+    await asyncio.sleep(10)
+    assert "n3 is not a member. Stop it, or add it" in format_report(await fetch_report(system), "")
+
+    await system.change_members(add=["n3"])
+    await restarting
+    assert "not a member" not in format_report(await fetch_report(system), "")

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from contextlib import suppress
 
-from casty import Actor, Context
+import pytest
+
+from casty import Actor, Context, DistributedActorSystem
 from casty.cluster.events import View, changes
 from casty.events import LeaderChanged, MembersChanged, NodeDown, NodeLeaving, NodeUp, ReadinessChanged
+from casty.testing import Cluster
 from tests.cluster.harness import client, cluster, leader_of, others, pair, within
 from tests.support import until_it_waits
 
@@ -105,3 +110,71 @@ async def test_node_reports_its_readiness() -> None:
         await leader.shutdown()
         await other.shutdown()
         await within(until(ReadinessChanged(is_ready=False)))
+
+
+async def readiness_of(system: DistributedActorSystem) -> dict[str, bool]:
+    """Return whether a node is ready according to each of the ways to ask, after watching it for a while."""
+    answers = {"events": False, "wait_ready": False}
+
+    async def follow_events() -> None:
+        async for event in system.events():
+            if isinstance(event, ReadinessChanged):
+                answers["events"] = event.is_ready
+
+    following = asyncio.create_task(follow_events())
+    with suppress(TimeoutError):
+        await system.wait_ready(5)
+        answers["wait_ready"] = True
+    await asyncio.sleep(5)
+    following.cancel()
+    return answers | {"health": system.health().is_ready}
+
+
+READY = {"events": True, "wait_ready": True, "health": True}
+NOT_READY = dict.fromkeys(READY, False)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("role", ["follower", "leader", "stopped"])
+async def test_removed_member_is_not_ready_until_it_is_added_again(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, role: str
+) -> None:
+    """[ACTOR-38] A removed member logs a warning and is not ready, even after a restart.
+
+    It becomes ready again as a learner, and stays so as a voter.
+    """
+    after_start: list[asyncio.Task[dict[str, bool]]] = []
+
+    async def watch_from_start(system: DistributedActorSystem) -> dict[str, bool]:
+        while system.health().reason == "it has not started yet":
+            await asyncio.sleep(0.001)
+        return await readiness_of(system)
+
+    def setup(system: DistributedActorSystem) -> None:
+        after_start.append(asyncio.create_task(watch_from_start(system)))
+
+    operator = await cluster.start(3)
+    leader = await cluster.leader()
+    node = leader if role == "leader" else next(name for name in ("n1", "n2") if name != leader)
+    assert await cluster.run_on(node, readiness_of) == READY
+    if role == "stopped":
+        await cluster.stop(node)
+    await operator.change_members(remove=[node])
+    if role != "stopped":
+        while cluster.systems[node].is_leader:
+            await asyncio.sleep(0.001)
+        assert await cluster.run_on(node, readiness_of) == NOT_READY
+        await cluster.stop(node)
+
+    # `restart` waits for the node to become ready, so it finishes only when the node has been added.
+    restarting = asyncio.create_task(cluster.restart(node, setup))
+    await asyncio.sleep(15)
+    assert after_start[0].result() == NOT_READY
+    removals = [record for record in caplog.records if "This node was removed" in record.getMessage()]
+    assert {record.levelno for record in removals} == {logging.WARNING}
+
+    await operator.change_members(learners=[node])
+    await restarting
+    assert await cluster.run_on(node, readiness_of) == READY
+    await operator.change_members(add=[node])
+    assert await cluster.run_on(node, readiness_of) == READY

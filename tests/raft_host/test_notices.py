@@ -72,8 +72,8 @@ LINES: list[tuple[Notice, str]] = [
     ),
     (
         MembersChanged(THREE[2], configuration(3), configuration(2)),
-        "INFO the voters of the cluster are now n1/01010101, n2/02020202. This node was removed: it no longer "
-        "receives the log",
+        "WARNING the voters of the cluster are now n1/01010101, n2/02020202. This node was removed: it no "
+        "longer receives the log",
     ),
     (
         WaitingToBeAdded(N4, THREE),

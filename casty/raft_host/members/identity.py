@@ -78,6 +78,11 @@ class ClusterIdentity(MeshObserver):
         return sorted({server.node_id for server in self.configuration.servers})
 
     @property
+    def is_listed(self) -> bool:
+        """Whether the configuration has this node's id, even if only with storage that the node has lost."""
+        return self.configuration is not None and self._node.identity.node_id in self.member_ids
+
+    @property
     def gets_log(self) -> bool:
         """Whether this node is in the cluster's configuration, and therefore receives the log."""
         return self.configuration is not None and self._node.server in self.configuration.servers
