@@ -105,7 +105,9 @@ class QueryForwarder:
         """
         can_run = self._versions.can_run_predicate(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()
-        other = next(filter(can_run, others), None)
+        # Prefer a ready member: an unready version may be rolled back, but a feed's reader keeps its answer.
+        condition_of = self._host.health.condition_of
+        other = min(filter(can_run, others), key=lambda server: condition_of(server).is_unready, default=None)
         if other is not None:
             self._ask_member(other.node_id, frame, query, done)
         return other is not None
