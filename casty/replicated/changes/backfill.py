@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from casty.errors import NotExecutedError
 from casty.node.node import Node
 from casty.replicated.leader.admission import Priority
@@ -11,12 +13,18 @@ from casty.replicated.store import change_index
 
 
 class IndexBackfill(PipelineObserver):
-    """Builds change feed indexes in the background, including any that a previous leader left unfinished."""
+    """Builds change feed indexes in the background, including any that a previous leader left unfinished.
 
-    def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:
+    `has_passed` returns whether this member has passed its compatibility check.
+    """
+
+    def __init__(
+        self, node: Node, pipeline: Pipeline, scheduler: Scheduler, has_passed: Callable[[], bool]
+    ) -> None:
         self.declared: set[str] = set()
         self._pipeline = pipeline
         self._scheduler = scheduler
+        self._has_passed = has_passed
         pipeline.subscribe(self)
         node.on_tick(self.pending_state_begins)
 
@@ -27,7 +35,11 @@ class IndexBackfill(PipelineObserver):
     def _build_next(self) -> bool:
         pipeline = self._pipeline
         pending = self._pipeline.pending
-        for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
+        names = {each.decode() for each in pending.indexed}
+        # A rollback would not remove a new index. Until the first batch, there is nothing to roll back to.
+        if self._has_passed() or not pipeline.store.revision:
+            names |= self.declared
+        for name in sorted(names):
             if writes := change_index.build(pending.data, name, pending.revisions):
                 try:
                     pipeline.commit(writes, Priority.BACKFILL)

@@ -18,7 +18,8 @@ from casty.wire.member_schema import STORE
 class LocalRoute(Route):
     """Serves a node's own requests without the network when possible.
 
-    The leader serves all of its own requests. Other nodes serve their own reads while `can_read()` is true.
+    The leader serves all of its own requests. Other nodes serve a read of their own if `can_read` returns true
+    for its kind of request.
     """
 
     def __init__(
@@ -28,7 +29,7 @@ class LocalRoute(Route):
         sender: RequestSender,
         host: RaftHost,
         dispatcher: Dispatcher,
-        can_read: Callable[[], bool],
+        can_read: Callable[[str], bool],
     ) -> None:
         super().__init__(endpoint, leader, sender)
         self._host = host
@@ -37,7 +38,7 @@ class LocalRoute(Route):
         self._own = InFlightRequests(self._deliver)
 
     def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
-        if self._host.proposals.leads or (request.kind in READS and self._can_read()):
+        if self._host.proposals.leads or (request.kind in READS and self._can_read(request.kind)):
             self._own.add(request, done)
             return
         connection = self.leader.connection()
