@@ -2,5 +2,5 @@
 
 Run it with `tools/simulate.py deploys`. `application` defines the versions, and `model` says what the user
 expects of each member. `world` runs the members and compares them with the model, and `run` chooses the
-operator's actions and the faults at random.
+operator's actions and the faults at random. `feed_copy` follows the change feed meanwhile.
 """

@@ -14,6 +14,8 @@ from tests.support import seeds
 def test_deploy_stops_at_a_member_that_cannot_read_a_rare_record(seed: int) -> None:
     """[ACTOR-96], CHECK-1, CHECK-2: Through random deploys and faults, a member stays unready if it cannot read
     a record that a peer or the previous version can, and becomes ready if nothing blocks it.
+
+    [ACTOR-83] A refused version leaves no holes in a copy of the change feed.
     """
     outcome = run_seed(seed)
     if outcome.failure is not None:
