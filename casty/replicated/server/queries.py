@@ -16,7 +16,9 @@ from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.protocol.requests import (
     FAILED,
+    FEED,
     FORWARD,
+    OBSERVE,
     OutcomeCallback,
     Response,
     failure,
@@ -105,12 +107,16 @@ class QueryForwarder:
         """
         can_run = self._versions.can_run_predicate(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()
-        # Prefer a ready member: an unready version may be rolled back, but a feed's reader keeps its answer.
+        # An unready version may be rolled back, so feeds and observers, which keep its answer, wait instead.
         condition_of = self._host.health.condition_of
         other = min(filter(can_run, others), key=lambda server: condition_of(server).is_unready, default=None)
-        if other is not None:
+        if other is None:
+            return False
+        if condition_of(other).is_unready and frame.requests.kind in (FEED, OBSERVE):
+            done(NotExecutedError(f"only {other.node_id} can run the query, and that member is not ready"))
+        else:
             self._ask_member(other.node_id, frame, query, done)
-        return other is not None
+        return True
 
     def _ask_member(
         self, node_id: NodeId, frame: QueuedFrame, query: EncodedQuery, done: OutcomeCallback
