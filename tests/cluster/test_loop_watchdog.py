@@ -67,8 +67,8 @@ async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCa
     assert "node n1 was blocked for" in first
     assert "by one or more handlers, including actor sleeper on node n1 (" in first
     assert "Sleeper.receive); run blocking code in a thread" in first
-    section, page = re.findall(r'see "(.+)" in the guide (.+)\)', first)[0]
-    assert f"## {section}\n" in (ROOT / page).read_text(encoding="utf-8")
+    [section] = re.findall(r'see "(.+)" in the manual', first)
+    assert f"## {section}\n" in (ROOT / "casty/docs/guides/actors.md").read_text(encoding="utf-8")
     assert "by the apply callback (" in second
     assert "semaphore" not in second
     assert {r.levelno for r in caplog.records if "event loop" in r.getMessage()} == {logging.WARNING}
