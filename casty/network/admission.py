@@ -43,6 +43,7 @@ from casty.network.roles import (
 from casty.network.scopes import SERVICES, Scope
 from casty.node.node import Node
 from casty.serialization.packing import CHEAP_BYTES_MAX, decoding_cost, decoding_cost_limit, too_expensive_error
+from casty.serialization.speedups import value_cost
 from casty.wire.frames import Frame
 from casty.wire.messages import (
     ActorMessage,
@@ -295,7 +296,7 @@ class AdmissionControl:
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
             if size > CHEAP_BYTES_MAX and quota.max_cost is not None:
-                if (cost := self._measure_cost(payload, quota.max_cost)) > quota.max_cost:
+                if (cost := self._charge(decoding_cost(payload, quota.max_cost))) > quota.max_cost:
                     return self._reject_expensive(connection, frame, too_expensive_error(quota.max_cost))
                 size += VALUE_BYTES * cost
             if kind == p.ASK_REQ:
@@ -416,13 +417,13 @@ class AdmissionControl:
     def admit_inner(self, connection: Connection, data: bytes) -> bool:
         """Return whether an encoded value nested in an admitted frame is cheap enough to decode."""
         most = connection.quota.max_cost
-        if most is None or self._measure_cost(data, most) <= most:
+        if most is None or self._charge(value_cost(data, most)) <= most:
             return True
         connection.quota.refuse("decoding", str(too_expensive_error(most)))
         return False
 
-    def _measure_cost(self, data: bytes, max_cost: int) -> int:
-        cost = decoding_cost(data, max_cost)
+    def _charge(self, cost: int) -> int:
+        """Count a decoding cost toward the throttle, and return it."""
         self._cost += cost
         if self._cost >= THROTTLE_COST:
             # Start the delay only after this frame has been handled, however long that takes.

@@ -32,6 +32,8 @@ class Check:
         self.is_deep = is_deep
         self.fitting: set[type] = set()
         """Cache of classes whose instances always match the hint."""
+        self.sequence: tuple[type, set[type]] | None = None
+        """For `list[T]` and `tuple[T, ...]`, the class `list` or `tuple`, and the cache `fitting` of T."""
 
     def fits_and_caches(self, value: object) -> bool:
         """Return whether `value` matches the hint, caching matches that depend only on the value's class."""
@@ -98,7 +100,9 @@ def _sequence_check(cls: type, parts: list[Check]) -> Check:
             return True
         return isinstance(value, cls) and _items_fit(value, parts, is_fixed=False)
 
-    return Check(fits, is_deep=True)
+    check = Check(fits, is_deep=True)
+    check.sequence = cls, fitting
+    return check
 
 
 def _is_kind(cls: object) -> bool:

@@ -1,0 +1,301 @@
+"""Use the optional C accelerator, `_speedups.c`, for application values. You can ignore this module.
+
+The other modules of this package define all behavior, and are complete without the accelerator. It handles only
+ordinary values, and *declines* everything else, including every malformed value. Python then starts over, so
+each error message comes from Python. What the accelerator accepts, Python accepts with the same result. It
+never sees frames or handshakes.
+
+A *plan* describes a plain dataclass, so that the accelerator can read or set its fields directly. For a rarer
+type, such as a set, an enum or a pydantic model, it calls the Python function for just that type.
+
+The binary is built on installation if there is a compiler (see `tools/build_speedups.py`). Its name contains a
+checksum of the source, so a binary that was built from another version is never found. Set the environment
+variable CASTY_NO_SPEEDUPS=1 to turn it off.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping
+from decimal import Decimal
+from importlib import import_module
+from typing import Any, NamedTuple, Protocol
+from zlib import crc32
+
+from casty.base import _protocol as p
+from casty.errors import SerializationError, UnknownTypeError
+from casty.serialization.application_errors import ERROR_TYPE
+from casty.serialization.client_limits import COMPARED_TWICE, LimitedCollectionBuilder
+from casty.serialization.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
+from casty.serialization.extensions import ENCODERS
+from casty.serialization.field_types import field_checks
+from casty.serialization.keys import has_generated
+from casty.serialization.migration import has_migrate
+from casty.serialization.packing import (
+    Extension,
+    MakeMap,
+    broken_rule,
+    decoding_cost,
+    is_trivially_cheap,
+    pack,
+)
+from casty.serialization.round_trip import key_kinds_to_try
+
+type _Find = Callable[[str], DataclassCodec | EnumCodec]
+type _Encode = Callable[[Any, Any], Extension]
+
+# ----------------------------------------------------------------------------------------------------- loading
+
+
+def _checkpoint() -> None:
+    """Do nothing. The accelerator calls this regularly, so that signals, threads and the time limit can act."""
+
+
+def _load() -> Any:
+    """Return the compiled module, or None if it is turned off or was not built from the current source."""
+    if os.environ.get("CASTY_NO_SPEEDUPS", "0") not in ("", "0"):
+        return None
+    try:
+        with open(os.path.join(os.path.dirname(__file__), "_speedups.c"), "rb") as source:
+            checksum = crc32(source.read())
+        module = import_module(f"casty.serialization._speedups_{checksum:08x}")
+    except (ImportError, OSError):
+        return None
+    module.configure(Decimal, ENCODERS[Decimal][1], _checkpoint)
+    return module
+
+
+_native: Any = _load()
+
+
+def is_active() -> bool:
+    """Return whether this process uses the accelerator."""
+    return _native is not None
+
+
+# ------------------------------------------------------------------------------------------------------- plans
+
+
+class FieldPlan(NamedTuple):
+    """One field of a `Plan`. `_speedups.c` relies on the order of these attributes."""
+
+    name: str
+    key: bytes
+    """The name as msgpack."""
+    marked_key: bytes | None
+    """The key to use if the field has its default (COMMIT-8), or None if the field is never marked."""
+    default: object
+    fitting: set[type] | None
+    """Classes that are known to match the field's annotation, or None if the annotation is not checked."""
+    fits: Callable[[object], bool] | None
+    """Decides whether a value of any other class matches the annotation."""
+    sequence: tuple[type, set[type]] | None
+    """See `field_types.Check.sequence`."""
+
+
+class Plan(NamedTuple):
+    """A plain dataclass, as the accelerator sees it. `_speedups.c` relies on the order of these attributes."""
+
+    codec: DataclassCodec
+    cls: Any
+    init: object
+    """The generated constructor, which the accelerator imitates."""
+    fields: tuple[FieldPlan, ...]
+    attributes: frozenset[str] | None
+    """The only attributes that an instance may have, or None if that is not checked."""
+    is_frozen: bool
+
+
+def _plan_of(codec: DataclassCodec | EnumCodec, *, marks: bool, stored: bool) -> Plan | None:
+    """Return the plan of a plain dataclass, or None for a class that needs the functions from `codegen`.
+
+    With `marks`, fields that equal their default are marked. With `stored`, annotations are checked.
+    """
+    if type(codec) is not DataclassCodec or not codec.round_trips or codec.name == ERROR_TYPE:
+        return None
+    cls: Any = codec.cls
+    if codec.stored_names.has_renames or has_migrate(cls) or not has_generated(cls, "__init__"):
+        return None
+    if len(codec.keys) > _native.FIELDS_MAX or not all(map(str.isidentifier, codec.keys)):
+        return None
+    checks = field_checks(codec) if stored else {}
+    fields: list[FieldPlan] = []
+    for name in codec.keys:
+        marked_key = pack(name + OPTIONAL) if marks and name in codec.constants else None
+        field = FieldPlan(name, pack(name), marked_key, codec.constants.get(name), None, None, None)
+        if (check := checks.get(name)) is not None:
+            field = field._replace(fitting=check.fitting, fits=check.fits_and_caches, sequence=check.sequence)
+        fields.append(field)
+    attributes = codec.names if stored and cls.__dictoffset__ else None
+    return Plan(codec, cls, cls.__init__, tuple(fields), attributes, has_generated(cls, "__setattr__"))
+
+
+# ---------------------------------------------------------------------------------------------------- encoding
+
+
+class _Packer(Protocol):
+    """The part of `value_codec._Level` that encodes a rare type for the accelerator."""
+
+    to_try: set[type]
+
+    def extension(self, value: object) -> Extension: ...
+
+
+class _NotRepeatableError(Exception):
+    """Raised to abandon an attempt at a value whose encoder may run the application's code."""
+
+
+class Encoder:
+    """Encodes the values of one `ValueCodec` with the accelerator, if it is active.
+
+    The accelerator may decline halfway through a value. A converter that consumes its value, such as one that
+    reads a stream, would then run again, and its second result would be sent. An attempt therefore uses only
+    *repeatable* encoders, which run none of the application's converters, and declines any other class.
+
+    Args:
+        builtin_encoders: The encoders of the standard types, by class. All of them are repeatable.
+        new_packer: Creates a packer from a dict of encoders, and a function to call for any other class.
+        marks: Whether fields that equal their default are marked (COMMIT-8).
+        stored: Whether values must match their annotations (VALUE-12).
+    """
+
+    def __init__(
+        self,
+        builtin_encoders: Mapping[type, _Encode],
+        new_packer: Callable[[dict[type, _Encode], Callable[[object], _Encode]], _Packer],
+        *,
+        marks: bool,
+        stored: bool,
+    ) -> None:
+        self._repeatable = dict(builtin_encoders)
+        self._new_packer = new_packer
+        self._marks = marks
+        self._stored = stored
+        self._plans: dict[type, Plan] = {}
+        self._idle_packers: list[_Packer] = []
+        """Packers are not reentrant, and a finalizer may encode another value during an attempt."""
+
+    def add(self, cls: type, encode: _Encode, codec: DataclassCodec | EnumCodec | None) -> None:
+        """Learn how Python encodes a class. `codec` is None for a class of actor refs."""
+        if _native is None or (
+            isinstance(codec, DataclassCodec) and not (codec.round_trips and codec.cls is cls)
+        ):
+            return
+        self._repeatable[cls] = encode
+        if codec is not None and (plan := _plan_of(codec, marks=self._marks, stored=self._stored)):
+            self._plans[cls] = plan
+
+    def try_encode(self, value: object) -> bytes | None:
+        """Return the encoded value, which is sure to round-trip, or None if Python must encode it."""
+        if _native is None:
+            return None
+        data: bytes = _native.encode(value, self._plans, self._encode_other, _are_keys_safe)
+        return None if data is NotImplemented else data
+
+    def _encode_other(self, value: object) -> Extension | None:
+        """Encode a value of a rare type. Return None if that is not repeatable, or needs a round-trip test."""
+        packer = (
+            self._idle_packers.pop() if self._idle_packers else self._new_packer(self._repeatable, _abandon)
+        )
+        try:
+            extension = packer.extension(value)
+            return None if packer.to_try else extension
+        except _NotRepeatableError:
+            return None
+        finally:
+            packer.to_try.clear()
+            self._idle_packers.append(packer)
+
+
+def _abandon(value: object) -> _Encode:
+    raise _NotRepeatableError
+
+
+def _are_keys_safe(keys: Collection[object]) -> bool:
+    """Validate the keys of a dict, and return whether they need no round-trip test."""
+    return not key_kinds_to_try(keys)
+
+
+# ---------------------------------------------------------------------------------------------------- decoding
+
+
+def accelerate_decoding(
+    decode_in_python: Callable[[bytes], object],
+    *,
+    find: _Find,
+    decoders: Mapping[int, Callable[[Any], object]],
+    make_map: MakeMap,
+    limits: LimitedCollectionBuilder | None,
+    marks: bool,
+    stored: bool,
+) -> Callable[[bytes], object]:
+    """Return a function that behaves like `decode_in_python`, but tries the accelerator first if it is active.
+
+    Args:
+        decode_in_python: Decodes one value, and raises `SerializationError` if it cannot.
+        find: Returns the codec for a class's wire name.
+        decoders: Builds the value of each extension code from its unpacked body.
+        make_map: Builds a dict whose keys are not all str or bytes.
+        limits: The state of the limits on a client's values, if they apply (CLIENT-6).
+        marks: Whether fields that equal their default may be marked (COMMIT-8).
+        stored: Whether values must match their annotations (VALUE-12).
+    """
+    if _native is None:
+        return decode_in_python
+    decode_in_c = _native.decode
+    if limits is not None:  # only Python counts how deeply these are nested
+        decoders = {code: decoder for code, decoder in decoders.items() if code not in COMPARED_TWICE}
+    decoders_by_code = tuple(map(decoders.get, range(max(p.EXT_NAMES) + 1)))
+    plans: dict[str, tuple[object, Plan | None]] = {}
+
+    def plan_named(name: str) -> Plan | None:
+        try:
+            codec = find(name)
+        except UnknownTypeError:
+            return None  # the class may have moved, which Python's decoder finds out
+        cached = plans.get(codec.name)
+        if cached is None or cached[0] is not codec:  # its module may have been reloaded
+            cached = plans[codec.name] = codec, _plan_of(codec, marks=marks, stored=stored)
+        plan = cached[1]
+        # A test may replace the constructor later.
+        return plan if plan is not None and plan.cls.__init__ is plan.init else None
+
+    def decode(data: bytes) -> object:
+        if limits is not None:
+            limits.probes.reset()
+        try:
+            value = decode_in_c(data, plan_named, decoders_by_code, make_map)
+        except Exception as error:
+            # Python code raised this. If the value is at fault, Python's decoder raises the proper error.
+            decode_in_python(data)
+            # It is not, so the exception must not be lost: a signal handler may have raised it.
+            raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+        return decode_in_python(data) if value is NotImplemented else value
+
+    return decode
+
+
+def has_only_accepted_classes(data: bytes, find: _Find) -> bool:
+    """Return True if the value `data` is well-formed, and `find` accepts every class name in it.
+
+    False means only that Python must decide, for example because an optional field may name an unknown class.
+    """
+    if _native is None:
+        return False
+    names: Iterable[str] = _native.class_names(data)
+    if names is NotImplemented:
+        return False
+    try:
+        for name in names:
+            find(name)
+    except SerializationError:
+        return False
+    return True
+
+
+def value_cost(data: bytes, limit: int) -> int:
+    """Return `packing.decoding_cost(data, limit)` for an application value. Do not pass a frame's payload."""
+    if is_trivially_cheap(data):
+        return 0
+    cost: int = NotImplemented if _native is None else _native.decoding_cost(data, limit)
+    return decoding_cost(data, limit) if cost is NotImplemented else cost
