@@ -55,7 +55,9 @@ enum { FIELD_NAME, FIELD_KEY, FIELD_MARKED_KEY, FIELD_DEFAULT, FIELD_FITTING, FI
 #define FIELDS_MAX 32
 #define ENCODED_BYTES_MAX (INT32_MAX / 2)
 
-#define STEPS_PER_CHECKPOINT 4096
+/* This takes a few milliseconds. A checkpoint also lets the garbage collector run, so more frequent ones would
+ * promote a half-built value to the oldest generation, and cause full collections. */
+#define STEPS_PER_CHECKPOINT 65536
 #define CACHED_PLANS_MAX 8
 
 /* Set once, by `exec_module` and `configure`. */
