@@ -8,12 +8,14 @@ import os
 import re
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import venv
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from build_speedups import SOURCE, module_name
 from check_tutorial import follow
 
 from casty import __version__
@@ -21,7 +23,11 @@ from casty.cli.console import program
 
 ROOT = Path(__file__).resolve().parent.parent
 
-LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html")
+BUILD = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check")
+HIDDEN_VARIABLES = ("PYTHONPATH", "VIRTUAL_ENV", "CASTY_NO_SPEEDUPS")
+
+ACCELERATOR = SOURCE.with_name(module_name(ROOT / SOURCE) + sysconfig.get_config_var("EXT_SUFFIX")).as_posix()
+LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html", SOURCE.as_posix(), ACCELERATOR)
 SUITE_DATA = (
     "conformance/certificates/authority.pem",
     "conformance/javascript/node.mjs",
@@ -44,14 +50,19 @@ assert loaded - {"casty"} == {"msgpack"}, loaded
 """
 
 
-def run(*command: str | Path, cwd: Path, status: int = 0, prints: str = "") -> str:
-    """Run a command without PYTHONPATH, and return its standard output.
+def run(
+    *command: str | Path,
+    cwd: Path,
+    status: int = 0,
+    prints: str = "",
+    variables: Mapping[str, str] | None = None,
+) -> str:
+    """Run a command with `variables` and without `HIDDEN_VARIABLES`, and return its standard output.
 
     The check fails unless the command exits with `status` and writes `prints` to either output stream.
     """
-    environment = {
-        name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")
-    }
+    environment = {name: value for name, value in os.environ.items() if name not in HIDDEN_VARIABLES}
+    environment.update(variables or {})
     done = subprocess.run(
         command,
         env=environment,
@@ -80,9 +91,8 @@ def read_files(wheel: Path) -> dict[str, bytes]:
 def build(project: Path, folder: Path) -> Path:
     """Build a project's wheel, and check that building it through the sdist gives the same files."""
     folder.mkdir()
-    command = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check", project)
-    run(*command, "--outdir", "direct", "--wheel", cwd=folder)
-    run(*command, "--outdir", "from-sdist", cwd=folder)
+    run(*BUILD, project, "--outdir", "direct", "--wheel", cwd=folder)
+    run(*BUILD, project, "--outdir", "from-sdist", cwd=folder)
     (wheel,) = folder.glob("direct/*.whl")
     differences = read_files(wheel).items() ^ read_files(folder / "from-sdist" / wheel.name).items()
     names = {name for name, _ in differences if not name.endswith("/RECORD")}  # its order may differ
@@ -108,11 +118,31 @@ def check_contents(wheel: Path, packages: set[str], data: Iterable[str]) -> None
 
 def check_library_contents(wheel: Path) -> None:
     """Check that the library's wheel has only modules and `LIBRARY_DATA`, and thus no keys or vectors."""
+    if wheel.name.endswith("-none-any.whl"):
+        sys.exit(f"{wheel.name} has no accelerator; this check needs a C compiler and Python's header files")
     check_contents(wheel, {"casty"}, LIBRARY_DATA)
     for name in read_files(wheel):
         is_module = name.endswith(".py") and not name.startswith("casty/docs/")
         if name.startswith("casty/") and not is_module and name not in LIBRARY_DATA:
             sys.exit(f"{wheel.name} contains {name}; exclude it, or add it to LIBRARY_DATA")
+
+
+def check_pure_wheels(full_wheel: Path, python: Path, folder: Path) -> None:
+    """Check that a wheel built without a compiler, or with CASTY_NO_SPEEDUPS, lacks only the accelerator."""
+    expected = {name for name in read_files(full_wheel) if name != ACCELERATOR}
+    for variable, value in (("CC", str(folder / "missing-compiler")), ("CASTY_NO_SPEEDUPS", "1")):
+        output = folder / f"pure-{variable}"
+        command = (*BUILD, ROOT, "--outdir", output, "--wheel")
+        run(*command, cwd=folder, prints="accelerator was not built", variables={variable: value})
+        (wheel,) = output.glob("*.whl")
+        if not wheel.name.endswith("-py3-none-any.whl"):
+            sys.exit(f"with {variable}={value}, {wheel.name} is not tagged as pure Python")
+        if differences := read_files(wheel).keys() ^ expected:
+            sys.exit(f"with {variable}={value}, {wheel.name} has or lacks {sorted(differences)}")
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(output)
+        # The working directory takes precedence over the installed package.
+        run(python, "-m", "casty", "--version", cwd=output, prints="(accelerator not active)")
 
 
 def check_suite_contents(wheel: Path) -> None:
@@ -185,7 +215,7 @@ def check_missing_extra(python: Path, folder: Path) -> None:
 def check_library(python: Path, folder: Path) -> None:
     """Run the installed library: its public names, a node, the README and the tutorial."""
     run(python, "-c", IMPORTS, cwd=folder)
-    run(python.with_name("casty"), "--version", cwd=folder, prints=__version__)
+    run(python.with_name("casty"), "--version", cwd=folder, prints=f"{__version__} (accelerator active)")
     # This command imports rich before it finds that the file is missing.
     run(python.with_name("casty"), "backup", "verify", "missing", cwd=folder, status=78, prints="missing")
     check_missing_extra(python, folder)
@@ -234,6 +264,7 @@ def main() -> int:
         run(*pip, "--python", suite_python, "install", "--no-compile", suite_wheel, cwd=suite)
 
         check_library(library_python, library)
+        check_pure_wheels(library_wheel, library_python, library)
         check_suite(suite_python, library_python.with_name("casty"), suite)
         for wheel in (library_wheel, suite_wheel):
             print(f"{wheel.name}: {wheel.stat().st_size:,} bytes; works alone in a new environment")
