@@ -134,6 +134,23 @@ def _active_format(report: Report) -> int:
     return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
 
 
+def accelerator_summary(report: Report) -> str | None:
+    """Describe in one line which of the nodes that answered use the accelerator.
+
+    Return None if all of them run a release that has no accelerator.
+    """
+    states = {node_id: status.get("accelerator") for node_id, status in report.nodes.items() if status}
+    if all(state is None for state in states.values()):
+        return None
+    active = sorted(node_id for node_id, state in states.items() if state)
+    inactive = sorted(node_id for node_id, state in states.items() if not state)
+    if not inactive:
+        return "Accelerator: active."
+    if not active:
+        return "Accelerator: not active."
+    return f"Accelerator: active on {', '.join(active)}; not active on {', '.join(inactive)}."
+
+
 def archive_summary(archive: ArchiveReport) -> str:
     """Describe in one line how far the continuous backup is behind, or why there is none to restore from."""
     if archive.age is None:
