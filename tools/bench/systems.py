@@ -170,10 +170,27 @@ def write_bytecode(checkout: Path) -> bool:
 def is_identical(checkout: Path) -> bool:
     """Return whether another checkout's library has the same source code as this one's."""
     ours, theirs = (
-        {file.relative_to(root): file.read_bytes() for file in _library_files(root)}
+        {
+            file.relative_to(root): file.read_bytes()
+            for file in (*_library_files(root), *root.glob("casty/serialization/*.c"))
+        }
         for root in (ROOT, checkout)
     )
     return ours == theirs
+
+
+def uses_accelerator(checkout: Path) -> bool:
+    """Return whether the benchmark's processes use the C accelerator if they import Casty from `checkout`."""
+    if not (checkout / "casty" / "serialization" / "speedups.py").is_file():
+        return False  # a release before 1.2
+    code = "from casty.serialization import speedups; print(speedups.is_active())"
+    variables = os.environ | variables_of(CASTY._replace(checkout=str(checkout)))
+    output = subprocess.check_output([sys.executable, "-c", code], env=variables, encoding="utf-8")
+    return output.strip() == "True"
+
+
+def describe_accelerator(is_active: bool) -> str:
+    return "with the accelerator" if is_active else "without the accelerator"
 
 
 def _library_files(checkout: Path) -> list[Path]:
