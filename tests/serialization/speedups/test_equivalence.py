@@ -1,0 +1,167 @@
+"""The accelerator gives the same results as the Python code. `.ci/run` repeats these tests under sanitizers."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import traceback
+from collections.abc import Callable
+from datetime import UTC, datetime
+from decimal import Decimal
+from itertools import pairwise
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import CodecMode, ValueCodec
+from tests.serialization.speedups.comparison import DECODERS, Comparison, Target
+from tests.serialization.speedups.recipes import (
+    SIZES,
+    WIRE_NAMES,
+    Color,
+    Frozen,
+    Model,
+    Mutable,
+    Ref,
+    Slots,
+    Stream,
+)
+from tests.support import seeds
+
+pytestmark = pytest.mark.needs("accelerator")
+
+ORDINARY_VALUES = [
+    [None, True, False, 1.5, "é", b"bytes", (1, "a"), {"a": 1}, {1: "a"}],
+    [sign * 2**bits + offset for sign in (1, -1) for bits in range(66) for offset in (-1, 0, 1)],
+    [Decimal("-1.50"), Decimal("1E-7"), datetime(2026, 1, 2), datetime(2026, 1, 2, 3, 4, 5, 6, UTC)],
+    [Frozen(1), Frozen(1, [2], ("a",)), Mutable(1, [Frozen(2)]), Slots(a=1, b=Decimal(2))],
+    [Color.RED, UUID(int=5), {1, 2}, Ref("node", "actor")],
+]
+
+
+@pytest.mark.extended
+@seeds(6)
+def test_both_paths_agree_on_valid_changed_and_damaged_values(seed: int) -> None:
+    target = Target()
+    recipes = 100
+    for _ in target.run_random_inputs(seed, recipes):
+        pass
+    for comparison in target.comparisons:
+        for function in ("encode", "decode", "class_names", "decoding_cost"):
+            assert comparison.module.accepted[function] >= recipes // 10
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+def test_accelerator_accepts_ordinary_values(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    for value in ORDINARY_VALUES:
+        comparison.module.accepted.clear()
+        data = comparison.encode(value)
+        assert data is not None
+        comparison.decode(data)
+        accepted = comparison.module.accepted
+        assert (accepted["encode"], accepted["decode"], accepted["class_names"]) == (2, len(DECODERS), 1), value
+        assert accepted["decoding_cost"] > 0
+
+
+@pytest.mark.extended
+def test_both_paths_agree_where_a_length_needs_a_wider_format() -> None:
+    comparison = Comparison(CodecMode.MESSAGE)
+    for size in (*SIZES, 2**16 - 1, 2**16):
+        assert comparison.encode([(None,) * size, dict.fromkeys(map(str, range(size)))]) is not None
+        data = comparison.encode(["x" * size, bytes(size), (bytes(size),)])
+        assert data is not None
+        comparison.decode(data)
+
+
+@pytest.mark.extended
+def test_both_paths_agree_on_misspelled_datetimes_and_decimals() -> None:
+    """The accelerator parses these texts itself, and random damage rarely leaves them almost valid."""
+    comparison = Comparison(CodecMode.MESSAGE)
+    for value in (datetime(2024, 2, 29, 20, 50, 50, 1, UTC), Decimal("-10.50"), Decimal("1.0000001")):
+        data = comparison.encode(value)
+        assert data is not None
+        for at in range(len(data)):
+            for character in b"01469.-+E_ ":
+                comparison.decode(data[:at] + bytes([character]) + data[at + 1 :])
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+def test_both_paths_agree_on_models_and_named_time_zones(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    ambiguous = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    for value in (Model(a=Frozen(1)), Frozen(1, Model(a=1, b=0)), ambiguous, Frozen(1, ambiguous)):
+        data = comparison.encode(value)
+        assert data is not None or mode is CodecMode.COMMAND
+        if data is not None:
+            comparison.decode(data)
+
+
+@pytest.mark.parametrize("declined", [bytearray(1), {Frozen(1, 1.5): 1}, Model(a=1)], ids=type)
+def test_converter_runs_once_although_the_accelerator_declines_the_value(declined: object) -> None:
+    stream = Stream(b"report")
+    for value in ([stream, declined], [Frozen(1, stream), declined], [{"a": (stream,)}, declined]):
+        data = Comparison(CodecMode.MESSAGE).encode(value)
+        assert data is not None and b"report" in data
+        assert Stream.reads.count(stream) == 1
+
+
+def _texts() -> list[str]:
+    """Return strings that only their container keeps alive."""
+    return [f"text {number}" for number in range(100)]
+
+
+TRIGGER = Ref("node", "actor")
+CHANGES: dict[str, tuple[Callable[[], Any], Callable[[Any], object]]] = {
+    "list shrinks": (lambda: [[TRIGGER, *_texts()], *_texts()], list.clear),
+    "list grows": (lambda: [TRIGGER, *_texts()], lambda items: items.extend(range(10_000))),
+    "dict shrinks": (lambda: {"a": [TRIGGER, *_texts()], **dict.fromkeys(_texts())}, dict.clear),
+    "dict grows": (lambda: {"a": TRIGGER}, lambda pairs: pairs.update(dict.fromkeys(_texts()))),
+    "key loses its value": (lambda: {(TRIGGER,): _texts()}, dict.clear),
+    "field is replaced": (lambda: Mutable([TRIGGER, *_texts()]), lambda record: setattr(record, "a", None)),
+}
+
+
+@pytest.mark.parametrize("case", CHANGES)
+def test_value_may_change_while_it_is_encoded(case: str) -> None:
+    """A finalizer or another thread can change a value whenever the accelerator calls Python."""
+    build, change = CHANGES[case]
+    pending: list[object] = []
+
+    def ref_parts(value: object) -> Ref | None:
+        if pending:
+            assert "try_encode" in [frame.name for frame in traceback.extract_stack()]
+            change(pending.pop())
+        return value if isinstance(value, Ref) else None
+
+    types = TypeRegistry()
+    types.register(Mutable)
+    codec = ValueCodec(types, ref_parts=ref_parts, make_ref=Ref)
+    codec.encode(build())  # the accelerator declines the first value of each class
+    value = build()
+    pending.append(value)
+    received = codec.decode(codec.encode(value))
+    assert not pending
+    assert received in (build(), value)
+
+
+@pytest.mark.slow
+def test_accelerator_leaks_neither_memory_nor_references() -> None:
+    target = Target()
+
+    def run_and_count() -> tuple[int, int]:
+        for _ in target.run_random_inputs(seed=0, count=600):
+            pass
+        getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
+        gc.collect()
+        return sys.getallocatedblocks(), sum(map(sys.getrefcount, [*WIRE_NAMES, *gc.get_objects()]))
+
+    run_and_count()  # fills the caches
+    counts = [run_and_count() for _ in range(4)]
+    # A leak grows in every round. A few blocks are expected, for the results and for counters that pass 256.
+    growth = [(after[0] - before[0], after[1] - before[1]) for before, after in pairwise(counts)]
+    assert min(blocks for blocks, _ in growth) <= 10, growth
+    assert min(references for _, references in growth) <= 0, growth
