@@ -167,7 +167,7 @@ NEEDS: Final[dict[str, Need]] = {
     "accelerator": Need(
         _accelerator,
         "unset CASTY_NO_SPEEDUPS, install a C compiler and Python's header files, and run"
-        " ./tools/dev run pip install --editable .",
+        " `./tools/dev run pip install --editable .`",
         ("gcc", "libc6-dev"),
     ),
     "uvloop": Need(partial(_package, "uvloop"), _OWN_ENVIRONMENT),
