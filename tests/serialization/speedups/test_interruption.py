@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from types import FrameType
+from typing import NoReturn
 
 import pytest
 
@@ -49,7 +50,7 @@ def call(request: pytest.FixtureRequest) -> Call:
     return calls[request.param]
 
 
-def repeat_forever(call: Call) -> None:
+def repeat_forever(call: Call) -> NoReturn:
     # This needs its own frame. In Python 3.12, an exception at a loop's jump can skip an enclosing `finally`.
     while True:
         call()
