@@ -9,7 +9,8 @@
  *
  * 1. Untrusted bytes are split off only by `take`, which checks the bounds. They lie in an immutable `bytes`.
  * 2. It may decline anything, but what it accepts, Python must accept with the same result.
- * 3. Encoding may be abandoned, so it must not call the application's converters or hooks.
+ * 3. An attempt may be abandoned, so it must not call the application's converters or hooks. Only comparisons,
+ *    hashes and defaults may be computed twice.
  * 4. Any call into Python lets other threads and finalizers run. Own a reference to whatever is used afterward,
  *    and read the size of a list again.
  * 5. Every recursion counts its depth, and every walk over a value's contents calls `count_step`.

@@ -6,7 +6,8 @@ each error message comes from Python. What the accelerator accepts, Python accep
 never sees frames or handshakes.
 
 A *plan* describes a plain dataclass, so that the accelerator can read or set its fields directly. For a rarer
-type, such as a set, an enum or a pydantic model, it calls the Python function for just that type.
+type, such as a set, an enum or a pydantic model, it calls the Python function for just that type. It declines a
+class with a converter, a validator or a `__post_init__`, because starting over would run that code twice.
 
 The binary is built on installation if there is a compiler (see `tools/build_speedups.py`). Its name contains a
 checksum of the source, so a binary that was built from another version is never found. Set the environment
@@ -39,10 +40,16 @@ from casty.serialization.packing import (
     is_trivially_cheap,
     pack,
 )
+from casty.serialization.record_codecs import PydanticCodec
 from casty.serialization.round_trip import key_kinds_to_try
 
 type _Find = Callable[[str], DataclassCodec | EnumCodec]
 type _Encode = Callable[[Any, Any], Extension]
+
+
+class _NotRepeatableError(Exception):
+    """Raised to abandon an attempt before it runs the application's code, which Python would then run again."""
+
 
 # ----------------------------------------------------------------------------------------------------- loading
 
@@ -139,10 +146,6 @@ class _Packer(Protocol):
     to_try: set[type]
 
     def extension(self, value: object) -> Extension: ...
-
-
-class _NotRepeatableError(Exception):
-    """Raised to abandon an attempt at a value whose encoder may run the application's code."""
 
 
 class Encoder:
@@ -246,33 +249,44 @@ def accelerate_decoding(
     if limits is not None:  # only Python counts how deeply these are nested
         decoders = {code: decoder for code, decoder in decoders.items() if code not in COMPARED_TWICE}
     decoders_by_code = tuple(map(decoders.get, range(max(p.EXT_NAMES) + 1)))
-    plans: dict[str, tuple[object, Plan | None]] = {}
+    cache: dict[str, tuple[object, bool, Plan | None]] = {}
 
     def plan_named(name: str) -> Plan | None:
-        try:
-            codec = find(name)
-        except UnknownTypeError:
-            return None  # the class may have moved, which Python's decoder finds out
-        cached = plans.get(codec.name)
+        codec = find(name)
+        cached = cache.get(codec.name)
         if cached is None or cached[0] is not codec:  # its module may have been reloaded
-            cached = plans[codec.name] = codec, _plan_of(codec, marks=marks, stored=stored)
-        plan = cached[1]
+            cached = codec, _is_decoding_repeatable(codec), _plan_of(codec, marks=marks, stored=stored)
+            cache[codec.name] = cached
+        _, is_repeatable, plan = cached
         # A test may replace the constructor later.
-        return plan if plan is not None and plan.cls.__init__ is plan.init else None
+        if not is_repeatable or (plan is not None and plan.cls.__init__ is not plan.init):
+            raise _NotRepeatableError
+        return plan
 
     def decode(data: bytes) -> object:
         if limits is not None:
             limits.probes.reset()
         try:
             value = decode_in_c(data, plan_named, decoders_by_code, make_map)
+        except (_NotRepeatableError, UnknownTypeError):  # an unknown class may have moved
+            value = NotImplemented
         except Exception as error:
             # Python code raised this. If the value is at fault, Python's decoder raises the proper error.
             decode_in_python(data)
             # It is not, so the exception must not be lost: a signal handler may have raised it.
+            if isinstance(error, SerializationError):
+                raise
             raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
         return decode_in_python(data) if value is NotImplemented else value
 
     return decode
+
+
+def _is_decoding_repeatable(codec: DataclassCodec | EnumCodec) -> bool:
+    """Return whether building a record runs none of the application's converters, validators or hooks."""
+    if not isinstance(codec, DataclassCodec) or not codec.round_trips or has_migrate(codec.cls):
+        return False
+    return not (isinstance(codec, PydanticCodec) and codec.has_validators)
 
 
 def has_only_accepted_classes(data: bytes, find: _Find) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import sys
 import traceback
+from collections import deque
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from io import BytesIO
 from itertools import pairwise
 from typing import Any
 from uuid import UUID
@@ -15,6 +17,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from casty.errors import SerializationError
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.serialization.speedups.comparison import DECODERS, Comparison, Target
@@ -107,6 +110,27 @@ def test_converter_runs_once_although_the_accelerator_declines_the_value(decline
         data = Comparison(CodecMode.MESSAGE).encode(value)
         assert data is not None and b"report" in data
         assert Stream.reads.count(stream) == 1
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_decoding_converter_runs_once_although_the_accelerator_gives_up_later(is_valid: bool) -> None:
+    decoded: list[bytes] = []
+
+    def open_stream(content: bytes) -> BytesIO:
+        decoded.append(content)
+        return BytesIO(content)
+
+    types = TypeRegistry()
+    types.register(BytesIO, "stream", encode=BytesIO.getvalue, decode=open_stream)
+    codec = ValueCodec(types)
+    data = codec.encode([BytesIO(b"report"), deque([1]), date(2026, 1, 31)])  # a client's deque is declined
+    decoded.clear()
+    if is_valid:
+        codec.decode_limited(data)
+    else:
+        with pytest.raises(SerializationError, match="a date cannot be decoded"):
+            codec.decode(data.replace(b"01-31", b"02-31"))
+    assert decoded == [b"report"]
 
 
 def _texts() -> list[str]:
