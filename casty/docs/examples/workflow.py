@@ -1,0 +1,391 @@
+"""Write a process of several steps as one function, on top of a replicated actor, its jobs and its timers.
+
+Each instance of a `Workflow` is an actor that stores its steps and their outcomes. Whenever it may be able to
+continue, it *replays* the function from the top. Finished steps return their stored outcomes, and the first
+step that has to wait suspends the function.
+
+Messages and job results are stored in one transaction, and the function runs in the next. A function that
+crashes, or no longer matches the stored steps, therefore loses nothing: only a `Resume` becomes a dead letter.
+"""
+
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Generator, Iterable
+from contextlib import aclosing, contextmanager, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import batched
+from typing import Any, ClassVar, Never, cast, overload
+
+from casty import (
+    ApplicationError,
+    DistributedActorSystem,
+    Done,
+    Failed,
+    Internal,
+    Job,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    ReplicatedRef,
+    Table,
+    Timer,
+)
+
+# The number of jobs that one transaction enqueues. It must stay well within `transaction_timeout`.
+GROUP_SIZE = 200
+
+
+class JobFailedError(ApplicationError):
+    """A job of a step has failed permanently.
+
+    Attributes:
+        step: The name of the step.
+        error: The error of the step's first failed job, as in `Failed.error`.
+        may_have_acted: Whether any job of the step succeeded or may have had side effects.
+    """
+
+    def __init__(self, step: str, error: ApplicationError, may_have_acted: bool) -> None:
+        super().__init__(f"the step {step!r} failed: {error}")
+        self.step = step
+        self.error = error
+        self.may_have_acted = may_have_acted
+
+
+class WorkflowEndedError(ApplicationError):
+    """A message was rejected because the instance has ended."""
+
+
+class WorkflowNotFoundError(ApplicationError):
+    """The instance has not been started, or has been deleted."""
+
+
+@dataclass
+class Step:
+    """An entry in an instance's history. Times are Unix times in seconds."""
+
+    name: str
+    kind: str  # The method of `Flow` that took the step.
+    started_at: float
+    ended_at: float | None = None
+    deadline: float | None = None
+    error: str | None = None
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result or the error of a job, a step or a whole instance."""
+
+    value: Any = None
+    error: ApplicationError | None = None
+    may_have_acted: bool = True
+
+    def unwrap(self) -> Any:
+        """Raise the error, or return a copy of the value. Changes to the original would be saved."""
+        if self.error is not None:
+            raise self.error
+        return deepcopy(self.value)
+
+
+@dataclass(frozen=True)
+class GetHistory(Query[list[Step]]):
+    """Reply with the instance's steps, in the order in which they started."""
+
+
+@dataclass(frozen=True)
+class GetOutcome(Query[Outcome | None]):
+    """Reply with the instance's outcome, or `None` until it ends. Raises `WorkflowNotFoundError`."""
+
+
+@dataclass(frozen=True)
+class Resume(Internal):
+    """Do whatever is due. The stored state says what that is, so a late or repeated `Resume` is harmless."""
+
+
+class _Suspended(BaseException):
+    """Unwinds the workflow's function when a step has to wait."""
+
+
+class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done[Job[Any]] | Failed[Job[Any]]]):
+    """A replicated actor that accepts messages of type `M`, and ends with a result of type `R`.
+
+    Subclass it, define `run`, and call `declare` in your setup function. The first message starts an instance.
+    """
+
+    keep_for: ClassVar[timedelta | None] = None
+    """How long an instance is kept after it has ended. `None` keeps it forever."""
+
+    def __init__(self) -> None:
+        self.history = Table[int, Step]()  # By position. Only the last step can be unfinished.
+        # By step position and job index. A row for each job keeps transactions small, however large the step.
+        self.outcomes = Table[tuple[int, int], Outcome]()
+        self.inbox = Table[int, tuple[float, object]]()  # Arrival times and messages, oldest first.
+        self.groups = Table[int, list[Job[Any]]]()  # Jobs yet to be enqueued, by the index of the first.
+        self.running = Table[str, int]()  # The index of each enqueued job, by job id.
+        self.timer: Timer | None = None
+        self.outcome: Outcome | None = None
+        self.delete_at: float | None = None
+
+    @staticmethod
+    @abstractmethod
+    async def run(flow: "Flow") -> R:
+        """Take the workflow's steps, and return its result or raise an `ApplicationError`.
+
+        This function is replayed many times. Given the same outcomes, it must take the same steps.
+        """
+
+    @classmethod
+    def declare(cls, system: DistributedActorSystem, name: str) -> None:
+        """Declare this workflow as the actor type `name`. Call this on every member, instead of `replicate`."""
+        system.register_type(Step)
+        system.register_type(Outcome)
+        system.replicate(name, cls)
+
+    @classmethod
+    async def result_of(cls, ref: ReplicatedRef[Any]) -> R:
+        """Wait for the instance `ref` to end, and return its result.
+
+        Raises:
+            WorkflowNotFoundError: The instance has not been started, or has been deleted.
+            ApplicationError: `run` raised this error.
+        """
+        async with aclosing(ref.observe(GetOutcome())) as outcomes:
+            outcome = await anext(outcome async for outcome in outcomes if outcome is not None)
+        return cast(R, outcome.unwrap())
+
+    async def receive(self, msg: object, ctx: ReplicatedContext[Any]) -> None:
+        match msg:
+            case GetHistory():
+                ctx.reply(list(self.history.values()), to=msg)
+            case GetOutcome():
+                if ctx.is_new:
+                    raise WorkflowNotFoundError(f"{ctx.key!r} has not been started, or has been deleted")
+                ctx.reply(self.outcome, to=msg)
+            case Resume() | Done() | Failed() if ctx.is_new:
+                ctx.stop()  # A retried dead letter must not bring a deleted instance back.
+            case Resume():
+                await self._resume(ctx)
+            case Done():
+                self._finish_job(msg.id, Outcome(msg.result), ctx)
+            case Failed():
+                self._finish_job(msg.id, Outcome(error=msg.error, may_have_acted=msg.may_have_acted), ctx)
+            case _:
+                self._accept(msg, ctx)
+
+    def _accept(self, msg: object, ctx: ReplicatedContext[Any]) -> None:
+        if self.outcome is not None:
+            raise WorkflowEndedError(f"{ctx.key!r} has ended, and accepts no {type(msg).__name__}")
+        self.inbox[_last_key(self.inbox) + 1] = (ctx.time, msg)
+        ctx.send_after(0, Resume())
+
+    def _finish_job(self, job_id: str, outcome: Outcome, ctx: ReplicatedContext[Any]) -> None:
+        index = self.running.pop(job_id, None)
+        if index is None:
+            return  # An operator has retried a late result. The function may have seen the first one.
+        position = _last_key(self.history)
+        self.outcomes[position, index] = outcome
+        step = self.history[position]
+        if outcome.error is not None and step.error is None:
+            step.error = str(outcome.error)
+        if not self.running and not self.groups:
+            step.ended_at = ctx.time
+            ctx.send_after(0, Resume())
+
+    async def _resume(self, ctx: ReplicatedContext[Any]) -> None:
+        if self.outcome is not None:
+            if self.delete_at is not None and ctx.time >= self.delete_at:
+                ctx.stop()
+            return
+        if not self.running and not self.groups:
+            with suppress(_Suspended):
+                self.outcome = await Flow(self, ctx).replay()
+        if self.groups:
+            self._enqueue_group(ctx)
+        if self.outcome is not None and self.keep_for is not None:
+            self.delete_at = ctx.time + self.keep_for.total_seconds()
+            ctx.send_after(self.keep_for, Resume())
+
+    def _enqueue_group(self, ctx: ReplicatedContext[Any]) -> None:
+        first_index = next(iter(self.groups))
+        jobs = self.groups.pop(first_index)
+        for index, job in enumerate(jobs, first_index):
+            handle = ctx.enqueue(job)
+            self.running[handle.id] = index
+        if self.groups:
+            ctx.send_after(0, Resume())
+
+
+class Flow:
+    """The steps that a workflow can take. Each step needs a name that is unique within its instance.
+
+    Attributes:
+        key: The instance's key, such as "42" for "trip/42".
+    """
+
+    def __init__(self, actor: Workflow[Any, Any], ctx: ReplicatedContext[Any]) -> None:
+        self.key = ctx.key
+        self._actor = actor
+        self._ctx = ctx
+        self._position = 0  # That of the current step, or between steps that of the next one.
+        self._names: set[str] = set()  # The steps that this replay has reached.
+        self._interruption: BaseException | None = None
+
+    async def job[R](self, name: str, job: Job[R]) -> R:
+        """Run a job, and return its result.
+
+        Raises:
+            JobFailedError: The job has failed permanently.
+        """
+        results: list[R] = self._run_jobs(name, "job", [job])
+        return results[0]
+
+    async def jobs[R](self, name: str, jobs: Iterable[Job[R]]) -> list[R]:
+        """Run jobs concurrently, wait for all of them, and return their results in the order of `jobs`.
+
+        Raises:
+            JobFailedError: At least one job has failed permanently.
+        """
+        return self._run_jobs(name, "jobs", jobs)
+
+    @overload
+    async def receive[T](self, name: str, kind: type[T]) -> T: ...
+    @overload
+    async def receive[T](self, name: str, kind: type[T], timeout: timedelta) -> T | None: ...
+    async def receive[T](self, name: str, kind: type[T], timeout: timedelta | None = None) -> T | None:
+        """Take the oldest message of the class `kind`, which may have arrived before this step.
+
+        Returns:
+            The message, or `None` if none arrived within `timeout`.
+        """
+        with self._step(name, "receive", timeout) as step:
+            if step.ended_at is None:
+                self._end(step, self._take_message(step, kind))
+            outcome = self._actor.outcomes[self._position, 0]
+        return cast(T | None, outcome.unwrap())
+
+    async def sleep(self, name: str, delay: timedelta) -> None:
+        """Wait until `delay` has passed. Messages that arrive meanwhile are kept for later steps."""
+        with self._step(name, "sleep", delay) as step:
+            if step.ended_at is None:
+                self._wait_for_deadline(step)
+                self._end(step, Outcome())
+
+    async def once[R](self, name: str, action: Callable[[ReplicatedContext[Never]], Awaitable[R]]) -> R:
+        """Await `action(ctx)` in the current transaction, and store its result or its `ApplicationError`.
+
+        Use this step to ask other replicated actors, read the clock or draw a random number.
+        """
+        with self._step(name, "once") as step:
+            if step.ended_at is None:
+                self._end(step, await _outcome_of(action(self._ctx)))
+            outcome = self._actor.outcomes[self._position, 0]
+        return cast(R, outcome.unwrap())
+
+    def has_started(self, name: str) -> bool:
+        """Return whether this instance took the step here or earlier. Use it to remove a step in a deploy."""
+        stored = self._actor.history.get(self._position)
+        return name in self._names or (stored is not None and stored.name == name)
+
+    def has_missed(self, name: str) -> bool:
+        """Return whether this instance passed this point without the step. Use it to add a step in a deploy."""
+        return self._position in self._actor.history and not self.has_started(name)
+
+    async def replay(self) -> Outcome:
+        """Run the workflow's function until it ends or is suspended. Only `Workflow` calls this method."""
+        outcome = await _outcome_of(self._actor.run(self))
+        if self._interruption is not None:
+            raise self._interruption
+        if self._position in self._actor.history:
+            raise self._mismatch("ends")
+        return outcome
+
+    @contextmanager
+    def _step(self, name: str, kind: str, timeout: timedelta | None = None) -> Generator[Step]:
+        """Enter a step. An exception from inside ends the replay, even if the function catches it."""
+        if self._interruption is not None:
+            raise self._interruption
+        try:
+            yield self._load_or_start(name, kind, timeout)
+        except BaseException as error:
+            self._interruption = error
+            raise
+        self._position += 1
+
+    def _load_or_start(self, name: str, kind: str, timeout: timedelta | None) -> Step:
+        if name in self._names:
+            raise ValueError(f"the step name {name!r} is used twice; in a loop, number the steps")
+        if len(self._names) > self._position:
+            raise RuntimeError(f"the step {name!r} starts inside another step; take one step at a time")
+        self._names.add(name)
+        step = self._actor.history.get(self._position)
+        if step is None:
+            step = Step(name, kind, started_at=self._ctx.time)
+            self._actor.history[self._position] = step
+            if timeout is not None:
+                step.deadline = self._ctx.time + timeout.total_seconds()
+                self._actor.timer = self._ctx.send_after(timeout, Resume())
+        elif step.name != name or step.kind != kind:
+            raise self._mismatch(f"reaches the step {name!r} ({kind})")
+        return step
+
+    def _mismatch(self, action: str) -> RuntimeError:
+        stored = self._actor.history[self._position]
+        return RuntimeError(
+            f"the code {action} where the history has the step {stored.name!r} ({stored.kind}). "
+            "Deploy code that matches the history, then retry this dead letter. "
+            "Guard an added step with `has_missed`, and a removed one with `has_started`"
+        )
+
+    def _end(self, step: Step, outcome: Outcome) -> None:
+        self._actor.outcomes[self._position, 0] = outcome
+        step.ended_at = self._ctx.time
+        if outcome.error is not None:
+            step.error = str(outcome.error)
+        if self._actor.timer is not None:
+            self._actor.timer.cancel()
+            self._actor.timer = None
+
+    def _wait_for_deadline(self, step: Step) -> None:
+        if step.deadline is None or self._ctx.time < step.deadline:
+            raise _Suspended
+
+    def _take_message(self, step: Step, kind: type[object]) -> Outcome:
+        for number, (arrived_at, msg) in self._actor.inbox.items():
+            # Going by the arrival time gives the same outcome however long the instance was stuck.
+            is_in_time = step.deadline is None or arrived_at <= step.deadline
+            if is_in_time and isinstance(msg, kind):
+                del self._actor.inbox[number]
+                return Outcome(msg)
+        self._wait_for_deadline(step)
+        return Outcome(None)
+
+    def _run_jobs(self, name: str, kind: str, jobs: Iterable[Job[Any]]) -> list[Any]:
+        with self._step(name, kind) as step:
+            # The function is not replayed while jobs are unfinished, so a step that has not ended is new.
+            if step.ended_at is None:
+                # Storing every job now keeps a deploy from changing the list between two groups.
+                for number, group in enumerate(batched(jobs, GROUP_SIZE)):
+                    self._actor.groups[number * GROUP_SIZE] = list(group)
+                if self._actor.groups:
+                    raise _Suspended
+                step.ended_at = self._ctx.time
+            rows = self._actor.outcomes.range((self._position, 0), (self._position + 1, 0))
+            outcomes = [outcome for _, outcome in rows]
+        errors = [outcome.error for outcome in outcomes if outcome.error is not None]
+        if errors:
+            may_have_acted = any(outcome.may_have_acted for outcome in outcomes)
+            raise JobFailedError(name, errors[0], may_have_acted)
+        return [outcome.unwrap() for outcome in outcomes]
+
+
+async def _outcome_of(work: Awaitable[object]) -> Outcome:
+    try:
+        value = await work
+    except ApplicationError as error:
+        return Outcome(error=error)
+    return Outcome(deepcopy(value))  # The function may still hold the value, and change it later.
+
+
+def _last_key(table: Table[int, Any]) -> int:
+    """Return the table's highest key, or -1 if it is empty."""
+    return next(reversed(table), -1)

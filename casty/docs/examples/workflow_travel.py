@@ -1,0 +1,122 @@
+"""Two workflows: a saga that books a trip, and an expense approval with reminders.
+
+The job handlers only log what they would do. Replace them with calls to your providers.
+"""
+
+import logging
+from dataclasses import dataclass
+from datetime import timedelta
+
+from casty import ApplicationError, DistributedActorSystem, Job, JobContext
+from workflow import Flow, JobFailedError, Workflow
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Book(Job[str]):
+    """Book a car, a hotel or a flight, and return the confirmation code."""
+
+    item: str
+    trip: str
+    max_attempts = 5
+
+
+@dataclass(frozen=True)
+class Cancel(Job[None]):
+    """Cancel a booking. This must succeed even if the booking was never made."""
+
+    item: str
+    trip: str
+    max_crashes = None
+
+
+@dataclass(frozen=True)
+class Plan:
+    items: list[str]
+
+
+class Trip(Workflow[Plan, list[str]]):
+    """Book every item. If one fails, cancel whatever may have been booked, in reverse order."""
+
+    @staticmethod
+    async def run(flow: Flow) -> list[str]:
+        plan = await flow.receive("plan", Plan)
+        codes: list[str] = []
+        to_cancel: list[tuple[int, str]] = []
+        for number, item in enumerate(plan.items):
+            try:
+                code = await flow.job(f"book {number}", Book(item, flow.key))
+            except JobFailedError as failure:
+                if failure.may_have_acted:
+                    to_cancel.append((number, item))
+                for booked_number, booked_item in reversed(to_cancel):
+                    await flow.job(f"cancel {booked_number}", Cancel(booked_item, flow.key))
+                raise
+            codes.append(code)
+            to_cancel.append((number, item))
+        return codes
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    text: str
+    expense: str
+
+
+@dataclass(frozen=True)
+class Reimburse(Job[None]):
+    cents: int
+    expense: str
+    max_crashes = None
+
+
+@dataclass(frozen=True)
+class Submit:
+    cents: int
+
+
+@dataclass(frozen=True)
+class Decide:
+    is_approved: bool
+
+
+class Expense(Workflow[Submit | Decide, str]):
+    """Ask for approval daily for three days, pay if the expense is approved, and report the verdict."""
+
+    keep_for = timedelta(days=90)
+
+    @staticmethod
+    async def run(flow: Flow) -> str:
+        claim = await flow.receive("submit", Submit)
+        verdict = "expired"
+        for day in range(3):
+            await flow.job(f"ask {day}", Mail("please decide", flow.key))
+            decision = await flow.receive(f"decision {day}", Decide, timeout=timedelta(days=1))
+            if decision is not None:
+                verdict = "approved" if decision.is_approved else "rejected"
+                break
+        if verdict == "approved":
+            await flow.job("reimburse", Reimburse(claim.cents, flow.key))
+        await flow.job("report", Mail(verdict, flow.key))
+        return verdict
+
+
+async def book(job: Book, ctx: JobContext) -> str:
+    if job.item == "yacht":
+        raise ApplicationError("no yacht is available")
+    logger.info("%s", job)
+    return f"{job.item}-{job.trip}"
+
+
+async def log(job: Job[None], ctx: JobContext) -> None:
+    logger.info("%s", job)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    Trip.declare(system, "trip")
+    Expense.declare(system, "expense")
+    system.worker(Book, book)
+    system.worker(Cancel, log)
+    system.worker(Mail, log)
+    system.worker(Reimburse, log)

@@ -1,0 +1,414 @@
+"""The workflow example and its page, in virtual time with faults and deploys."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from random import Random
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import workflow
+import workflow_travel
+from casty import ApplicationError, DistributedActorSystem, Job, JobContext, ReplicatedRef
+from casty.testing import Cluster, expect_failure, run_with_faults
+from tests.compatibility.shop import cli
+from tests.examples.pages import EXAMPLES
+from tests.project.documents import blocks, namespace
+from workflow import (
+    Flow,
+    GetHistory,
+    GetOutcome,
+    JobFailedError,
+    Workflow,
+    WorkflowEndedError,
+    WorkflowNotFoundError,
+)
+from workflow_travel import Book, Cancel, Decide, Expense, Mail, Plan, Submit, Trip
+
+pytestmark = pytest.mark.extended
+
+PAGE = (EXAMPLES / "workflow.md").read_text(encoding="utf-8")
+BLOCKS = blocks(PAGE)
+HOUR = timedelta(hours=1)
+
+type Function = Callable[[Flow], Awaitable[object]]
+
+
+@dataclass(frozen=True)
+class Receipt:
+    label: str
+    size: int = 0
+    padding: bytes = b""
+
+
+@dataclass(frozen=True)
+class Work(Job[Receipt]):
+    label: str
+    size: int = 0
+
+
+class Application:
+    """Runs any function as the instance `process/1`, and records the jobs that it runs."""
+
+    ref: ReplicatedRef[Any]
+    system: DistributedActorSystem
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.labels: list[str] = []
+        self.may_finish = asyncio.Event()  # Releases the job labeled "slow".
+
+    async def work(self, job: Work, ctx: JobContext) -> Receipt:
+        self.labels.append(job.label)
+        if job.label == "slow":
+            await self.may_finish.wait()
+        if job.label == "refused":
+            raise ApplicationError("no")
+        return Receipt(job.label, job.size, bytes(job.size))
+
+    def setup(self, function: Function) -> Callable[[DistributedActorSystem], None]:
+        class Process(Workflow[str | list[str] | None, object]):
+            keep_for = timedelta(days=7)
+
+            @staticmethod
+            async def run(flow: Flow) -> object:
+                return await function(flow)
+
+        return lambda system: Process.declare(system, "process")
+
+    async def start(self, function: Function, size: int = 1) -> None:
+        self.system = await self.cluster.start(size, self.setup(function))
+        self.system.worker(Work, self.work, concurrency=100)
+        self.ref = self.system.ref("process/1")
+        await self.ref.ask(None)
+        await asyncio.sleep(2)
+
+    async def deploy(self, function: Function, node: str = "n1") -> None:
+        await self.cluster.restart(node, self.setup(function))
+
+    async def retry_dead_letters(self) -> None:
+        await cli(self.system, "actors", "outbox", "--retry-all", "--yes")
+        await asyncio.sleep(2)
+
+    async def result(self) -> object:
+        await self.cluster.advance(hours=2)
+        assert await self.ref.ask(GetOutcome()) is not None
+        return await Workflow[Any, object].result_of(self.ref)
+
+
+@pytest.fixture
+def app(cluster: Cluster) -> Application:
+    return Application(cluster)
+
+
+def steps(script: str) -> Function:
+    """Return a function that takes the named steps. `+` guards an added step, and `-` a removed one."""
+
+    async def run(flow: Flow) -> str:
+        for word in script.split():
+            name = word.lstrip("+-")
+            if word.startswith("+") and flow.has_missed(name):
+                continue
+            if word.startswith("-") and not flow.has_started(name):
+                continue
+            if name == "wait":
+                await flow.sleep(name, HOUR)
+            else:
+                await flow.job(name, Work(name))
+        return "done"
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("script", "labels"),
+    [("a b wait d c", "abdc"), ("+x a +y b wait +z c", "abzc"), ("-a b -wait -c d", "abd")],
+)
+async def test_a_compatible_deploy_finishes(app: Application, script: str, labels: str) -> None:
+    await app.start(steps("a b wait c"))
+    await app.deploy(steps(script))
+    assert await app.result() == "done"
+    assert app.labels == list(labels)
+
+
+@pytest.mark.parametrize(
+    ("script", "stored"), [("x a b wait c", "a"), ("b a wait c", "a"), ("a b c", "wait"), ("a b", "wait")]
+)
+async def test_a_timer_that_meets_other_code_can_be_retried(app: Application, script: str, stored: str) -> None:
+    await app.start(steps("a b wait c"))
+    await app.deploy(steps(script))
+    with expect_failure(RuntimeError, match=f"the history has the step '{stored}'"):
+        await app.cluster.advance(hours=2)
+    assert app.labels == ["a", "b"]
+    await app.deploy(steps("a b wait c"))
+    await app.retry_dead_letters()
+    assert await app.result() == "done"
+    assert app.labels == ["a", "b", "c"]
+
+
+async def test_a_step_cannot_change_its_kind(app: Application) -> None:
+    await app.start(steps("wait"))
+    await app.deploy(lambda flow: flow.job("wait", Work("a")))
+    with expect_failure(RuntimeError, match=r"'wait' \(job\) where the history has the step 'wait' \(sleep\)"):
+        await app.cluster.advance(hours=2)
+
+
+async def test_a_result_that_arrives_during_a_rollback_is_kept(app: Application) -> None:
+    await app.start(steps("a +slow b"))
+    await app.deploy(steps("a b"))
+    with expect_failure(RuntimeError, match="the history has the step 'slow'"):
+        app.may_finish.set()
+        await asyncio.sleep(5)
+    assert (await app.ref.ask(GetHistory()))[-1].ended_at is not None
+    await app.deploy(steps("a +slow b"))
+    await app.retry_dead_letters()
+    assert await app.result() == "done"
+    assert app.labels == ["a", "slow", "b"]
+
+
+async def test_a_step_added_in_two_deploys_survives_a_rollback(app: Application) -> None:
+    await app.start(steps("a +x wait b"))
+    await app.deploy(steps("a -x wait b"))
+    assert await app.result() == "done"
+    assert app.labels == ["a", "x", "b"]
+
+
+async def test_a_stuck_instance_judges_messages_by_their_arrival(app: Application) -> None:
+    async def run(flow: Flow) -> object:
+        return [await flow.receive("first", str, HOUR), await flow.receive("second", str, HOUR)]
+
+    await app.start(run)
+    for text, hours_before, hours_after in [("in time", 0, 2), ("late", 2, 0)]:
+        await app.deploy(steps("other"))
+        with expect_failure(RuntimeError, match="the history has the step 'first'"):
+            await app.cluster.advance(hours=hours_before)
+            await app.ref.ask(text)
+            await app.cluster.advance(hours=hours_after)
+        await app.deploy(run)
+        await app.retry_dead_letters()
+    assert await app.result() == ["in time", None]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_late_retry_does_not_affect_a_deleted_instance(app: Application, is_restarted: bool) -> None:
+    await app.start(steps("wait a"))
+    await app.deploy(steps("other"))
+    with expect_failure(RuntimeError, match="the history has"):
+        await app.cluster.advance(hours=2)
+    await app.deploy(steps("wait a"))
+    await app.ref.ask("This message resumes the instance, and the dead letter remains.")
+    assert await app.result() == "done"
+    with pytest.raises(WorkflowEndedError):
+        await app.ref.ask("too late")
+    await app.cluster.advance(days=6)
+    assert await app.result() == "done"
+    await app.cluster.advance(days=1)
+    with pytest.raises(WorkflowNotFoundError):
+        await Workflow[Any, object].result_of(app.ref)
+
+    if is_restarted:
+        await app.ref.ask(None)
+    assert "Resume" in await cli(app.system, "actors", "outbox")
+    await app.retry_dead_letters()
+    assert [key async for key in app.system.keys("process")] == (["1"] if is_restarted else [])
+    assert app.labels == ["a"]
+
+
+async def test_catching_everything_does_not_compensate_a_waiting_step(app: Application) -> None:
+    async def run(flow: Flow) -> object:
+        try:
+            return await flow.job("a", Work("a"))
+        except BaseException:
+            with suppress(BaseException):
+                await flow.job("undo", Work("undo"))
+            return "undone"
+        finally:
+            with suppress(BaseException):
+                await flow.job("last", Work("last"))
+
+    await app.start(run)
+    assert await app.result() == Receipt("a")
+    assert app.labels == ["a", "last"]
+
+
+async def test_replays_see_the_original_outcomes(app: Application) -> None:
+    async def run(flow: Flow) -> object:
+        async def read_clock(ctx: Any) -> list[float]:
+            return [ctx.time]
+
+        times = await flow.once("clock", read_clock)
+        time = times.pop()
+        await flow.sleep("wait", HOUR)
+        return time, await flow.jobs("nothing", [])
+
+    await app.start(run)
+    result = await app.result()
+    history = await app.ref.ask(GetHistory())
+    assert [step.name for step in history] == ["clock", "wait", "nothing"]
+    assert result == (history[0].started_at, [])
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        (steps("a a"), "used twice"),
+        (lambda flow: flow.once("outer", lambda ctx: flow.job("inner", Work("a"))), "inside another step"),
+    ],
+)
+async def test_a_misused_step_is_reported(app: Application, function: Function, error: str) -> None:
+    with expect_failure(Exception, match=error):
+        await app.start(function)
+
+
+@pytest.mark.parametrize(("labels", "may_have_acted"), [("refused refused", False), ("refused a", True)])
+async def test_a_failed_step_says_whether_any_job_acted(
+    app: Application, labels: str, may_have_acted: bool
+) -> None:
+    await app.start(lambda flow: flow.jobs("all", map(Work, labels.split())))
+    with pytest.raises(JobFailedError, match="the step 'all' failed: no") as caught:
+        await app.result()
+    assert (caught.value.may_have_acted, str(caught.value.error)) == (may_have_acted, "no")
+    assert (await app.ref.ask(GetHistory()))[0].error == "no"
+
+
+@pytest.mark.parametrize("count", [7, pytest.param(10_000, marks=pytest.mark.slow)])
+async def test_a_large_step_returns_its_results_in_order(
+    app: Application, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The results of 10,000 jobs add up to 20 MB, which is more than one transaction can write."""
+    monkeypatch.setattr(workflow, "GROUP_SIZE", min(workflow.GROUP_SIZE, count // 3))
+    labels = [str(number) for number in range(count)]
+
+    async def run(flow: Flow) -> object:
+        receipts = await flow.jobs("all", (Work(label, 2000) for label in labels))
+        await flow.job("last", Work("last"))
+        return [receipt.label for receipt in receipts]
+
+    await app.start(run)
+    assert await app.result() == labels
+    assert sorted(app.labels) == sorted([*labels, "last"])
+    await app.cluster.advance(days=7)
+    assert await app.ref.ask(GetHistory()) == []
+
+
+@pytest.mark.parametrize(
+    ("error", "canceled"),
+    [(ApplicationError("full"), ["hotel", "car"]), (ConnectionError("lost"), ["flight", "hotel", "car"])],
+)
+async def test_a_trip_cancels_what_may_be_booked(
+    cluster: Cluster, error: Exception, canceled: list[str]
+) -> None:
+    items: list[str] = []
+
+    async def book(job: Book, ctx: JobContext) -> str:
+        if job.item == "flight":
+            raise error
+        return "code"
+
+    async def cancel(job: Cancel, ctx: JobContext) -> None:
+        items.append(job.item)
+
+    cluster.worker(Book, book)
+    cluster.worker(Cancel, cancel)
+    trip = (await cluster.start(1, workflow_travel.setup)).ref("trip/1", Trip)
+    await trip.ask(Plan(["car", "hotel", "flight"]))
+    await cluster.advance(hours=1)
+    with pytest.raises(JobFailedError, match=str(error)):
+        await Trip.result_of(trip)
+    assert items == canceled
+
+
+async def test_an_expense_expires_after_its_reminders(cluster: Cluster) -> None:
+    texts: list[str] = []
+
+    async def mail(job: Mail, ctx: JobContext) -> None:
+        texts.append(job.text)
+
+    cluster.worker(Mail, mail)
+    expense = (await cluster.start(1, workflow_travel.setup)).ref("expense/1", Expense)
+    await expense.ask(Submit(500))
+    await cluster.advance(days=4)
+    assert await Expense.result_of(expense) == "expired"
+    assert texts == ["please decide"] * 3 + ["expired"]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
+def test_instances_finish_despite_faults(seed: int) -> None:
+    keys: list[str] = []
+
+    async def begin(system: DistributedActorSystem, random: Random) -> None:
+        key = str(random.getrandbits(64))
+        await system.ref(f"trip/{key}", Trip).ask(Plan(["car", "yacht"]))
+        await system.ref(f"expense/{key}", Expense).ask(Decide(is_approved=True))  # It arrives early.
+        await system.ref(f"expense/{key}", Expense).ask(Submit(500))
+        keys.append(key)
+        await asyncio.sleep(1)
+
+    async def check(system: DistributedActorSystem) -> None:
+        assert keys
+        for key in keys:
+            assert await Expense.result_of(system.ref(f"expense/{key}", Expense)) == "approved"
+            trip = system.ref(f"trip/{key}", Trip)
+            with pytest.raises(JobFailedError, match="no yacht"):
+                await Trip.result_of(trip)
+            history = await trip.ask(GetHistory())
+            assert [step.name for step in history][:3] == ["plan", "book 0", "book 1"]
+            assert history[-1].name == "cancel 0"
+
+    run_with_faults(workflow_travel.setup, begin, check, seeds=[seed], seconds=5)
+
+
+@pytest.fixture
+def orders() -> Iterator[Any]:
+    """The module that the page has its reader save as `orders.py`."""
+    module = sys.modules["orders"] = ModuleType("orders")
+    exec(compile(BLOCKS["orders"][0], "orders.py", "exec", dont_inherit=True), vars(module))
+    yield module
+    del sys.modules["orders"]
+
+
+def test_every_block_of_the_page_has_a_test() -> None:
+    assert list(BLOCKS) == ["orders", "place", "test_orders", "guards"]
+
+
+async def test_the_page_places_an_order(
+    cluster: Cluster, orders: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code, output = BLOCKS["place"]
+    await cluster.start(1, orders.setup)
+    monkeypatch.setattr("casty.connect", cluster.connect)
+    await namespace(code)["main"]()
+    assert capsys.readouterr().out == output
+
+
+@pytest.mark.usefixtures("orders")
+async def test_the_test_on_the_page_passes(cluster: Cluster) -> None:
+    await namespace(BLOCKS["test_orders"][0])["test_shipping_is_tried_again_the_next_day"](cluster)
+
+
+async def test_the_guards_on_the_page_survive_a_rolling_deploy(cluster: Cluster, orders: Any) -> None:
+    run = staticmethod(namespace(BLOCKS["guards"][0])["run"])
+    new_order: Any = type("Order", (orders.Order,), {"__module__": "orders", "run": run})
+
+    def new_setup(system: DistributedActorSystem) -> None:
+        new_order.declare(system, "order")
+        system.worker(orders.Ship, orders.ship)
+
+    system = await cluster.start(3, orders.setup)
+    await system.ref("order/old").ask(orders.Place("tea"))
+    await cluster.advance(seconds=1)
+    for node in ("n1", "n2", "n3"):
+        await cluster.restart(node, new_setup)
+    await system.ref("order/new").ask(orders.Place("tea"))
+    await cluster.advance(hours=2)
+    for key, second_step in [("old", "grace period"), ("new", "send sample")]:
+        order = system.ref(f"order/{key}")
+        assert await orders.Order.result_of(order) == "parcel with tea"
+        assert [step.name for step in await order.ask(GetHistory())] == ["place", second_step, "ship 0"]
