@@ -180,6 +180,27 @@ async def test_a_step_added_in_two_deploys_survives_a_rollback(app: Application)
     assert app.labels == ["a", "x", "b"]
 
 
+async def test_a_step_removed_in_two_deploys_survives_a_rollback(app: Application) -> None:
+    await app.start(steps("a -b wait c"))
+    await app.deploy(steps("a +b wait c"))
+    assert await app.result() == "done"
+    assert app.labels == ["a", "c"]
+
+
+async def test_a_finally_block_may_use_the_result_of_a_step(app: Application) -> None:
+    async def run(flow: Flow) -> None:
+        try:
+            label = (await flow.job("a", Work("a"))).label
+        except JobFailedError:
+            label = "none"
+        finally:
+            await flow.job("log", Work(f"after {label}"))  # pyright: ignore[reportPossiblyUnboundVariable] (the point)
+
+    await app.start(run)
+    assert await app.result() is None
+    assert app.labels == ["a", "after a"]
+
+
 async def test_a_stuck_instance_judges_messages_by_their_arrival(app: Application) -> None:
     async def run(flow: Flow) -> object:
         return [await flow.receive("first", str, HOUR), await flow.receive("second", str, HOUR)]
@@ -325,6 +346,33 @@ async def test_a_trip_cancels_what_may_be_booked(
     assert items == canceled
 
 
+async def test_a_trip_cancels_the_rest_if_one_cancellation_fails(cluster: Cluster) -> None:
+    cancelled: list[str] = []
+    job_ids: list[str] = []
+
+    async def book(job: Book, ctx: JobContext) -> str:
+        job_ids.append(ctx.id)
+        return await workflow_travel.book(job, ctx)
+
+    async def cancel(job: Cancel, ctx: JobContext) -> None:
+        if job.item == "hotel":
+            raise ApplicationError("too late")
+        cancelled.append(job.item)
+
+    cluster.worker(Book, book)
+    cluster.worker(Cancel, cancel)
+    system = await cluster.start(1, workflow_travel.setup)
+    await system.ref("trip/1").ask(Plan(["car", "hotel", "yacht"]))
+    with pytest.raises(ApplicationError, match="no yacht is available; could not cancel: hotel"):
+        await Trip.result_of(system.ref("trip/1"))
+    assert cancelled == ["car"]
+
+    await system.ref("trip/2").ask(Plan(["yacht"]))
+    with pytest.raises(JobFailedError) as caught:
+        await Trip.result_of(system.ref("trip/2"))
+    assert caught.value.job_id == job_ids[-1]
+
+
 async def test_an_expense_expires_after_its_reminders(cluster: Cluster) -> None:
     texts: list[str] = []
 
@@ -375,7 +423,22 @@ def orders() -> Iterator[Any]:
 
 
 def test_every_block_of_the_page_has_a_test() -> None:
-    assert list(BLOCKS) == ["orders", "place", "test_orders", "guards"]
+    assert list(BLOCKS) == ["orders", "sleep_until", "place", "test_orders", "guards"]
+
+
+async def test_the_page_sleeps_until_a_date(app: Application) -> None:
+    page = namespace(BLOCKS["sleep_until"][0])
+
+    async def run(flow: Flow) -> None:
+        start = await flow.once("start", page["read_clock"])
+        await page["sleep_until"](flow, "past", start - HOUR)
+        await flow.sleep("delay", HOUR / 2)
+        await page["sleep_until"](flow, "future", start + HOUR)
+
+    await app.start(run)
+    await app.result()
+    history = await app.ref.ask(GetHistory())
+    assert history[-1].ended_at == pytest.approx(history[0].started_at + 3600, abs=1)
 
 
 async def test_the_page_places_an_order(

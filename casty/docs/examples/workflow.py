@@ -41,13 +41,15 @@ class JobFailedError(ApplicationError):
 
     Attributes:
         step: The name of the step.
-        error: The error of the step's first failed job, as in `Failed.error`.
+        job_id: The id of the step's first failed job, which its handler saw as `ctx.id`.
+        error: The error of that job, as in `Failed.error`.
         may_have_acted: Whether any job of the step succeeded or may have had side effects.
     """
 
-    def __init__(self, step: str, error: ApplicationError, may_have_acted: bool) -> None:
+    def __init__(self, step: str, job_id: str, error: ApplicationError, may_have_acted: bool) -> None:
         super().__init__(f"the step {step!r} failed: {error}")
         self.step = step
+        self.job_id = job_id
         self.error = error
         self.may_have_acted = may_have_acted
 
@@ -78,10 +80,11 @@ class Outcome:
 
     value: Any = None
     error: ApplicationError | None = None
-    may_have_acted: bool = True
+    job_id: str = ""  # This and the next field describe only a failed job.
+    may_have_acted: bool = False
 
     def unwrap(self) -> Any:
-        """Raise the error, or return a copy of the value. Changes to the original would be saved."""
+        """Raise the error, or return a copy of the value, so that the caller cannot change the stored one."""
         if self.error is not None:
             raise self.error
         return deepcopy(self.value)
@@ -168,7 +171,8 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
             case Done():
                 self._finish_job(msg.id, Outcome(msg.result), ctx)
             case Failed():
-                self._finish_job(msg.id, Outcome(error=msg.error, may_have_acted=msg.may_have_acted), ctx)
+                failure = Outcome(error=msg.error, job_id=msg.id, may_have_acted=msg.may_have_acted)
+                self._finish_job(msg.id, failure, ctx)
             case _:
                 self._accept(msg, ctx)
 
@@ -181,7 +185,7 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
     def _finish_job(self, job_id: str, outcome: Outcome, ctx: ReplicatedContext[Any]) -> None:
         index = self.running.pop(job_id, None)
         if index is None:
-            return  # An operator has retried a late result. The function may have seen the first one.
+            return  # The job already has an outcome, which must not change: the function may have used it.
         position = _last_key(self.history)
         self.outcomes[position, index] = outcome
         step = self.history[position]
@@ -226,7 +230,7 @@ class Flow:
         self.key = ctx.key
         self._actor = actor
         self._ctx = ctx
-        self._position = 0  # That of the current step, or between steps that of the next one.
+        self._position = 0  # The position of the current step, or of the next one between steps.
         self._names: set[str] = set()  # The steps that this replay has reached.
         self._interruption: BaseException | None = None
 
@@ -245,7 +249,7 @@ class Flow:
         Raises:
             JobFailedError: At least one job has failed permanently.
         """
-        return self._run_jobs(name, "jobs", jobs)
+        return self._run_jobs(name, "jobs", list(jobs))
 
     @overload
     async def receive[T](self, name: str, kind: type[T]) -> T: ...
@@ -273,11 +277,12 @@ class Flow:
     async def once[R](self, name: str, action: Callable[[ReplicatedContext[Never]], Awaitable[R]]) -> R:
         """Await `action(ctx)` in the current transaction, and store its result or its `ApplicationError`.
 
-        Use this step to ask other replicated actors, read the clock or draw a random number.
+        Use this step to ask other replicated actors, read the clock or draw a random number. The action must
+        have no effect outside the transaction, which may be rolled back and run again. Use a job for those.
         """
         with self._step(name, "once") as step:
             if step.ended_at is None:
-                self._end(step, await _outcome_of(action(self._ctx)))
+                self._end(step, await _outcome_of(action, self._ctx))
             outcome = self._actor.outcomes[self._position, 0]
         return cast(R, outcome.unwrap())
 
@@ -292,9 +297,12 @@ class Flow:
 
     async def replay(self) -> Outcome:
         """Run the workflow's function until it ends or is suspended. Only `Workflow` calls this method."""
-        outcome = await _outcome_of(self._actor.run(self))
-        if self._interruption is not None:
-            raise self._interruption
+        try:
+            outcome = await _outcome_of(self._actor.run, self)
+        finally:
+            # The function may have caught the interruption, or replaced it with an error in a `finally` block.
+            if self._interruption is not None:
+                raise self._interruption
         if self._position in self._actor.history:
             raise self._mismatch("ends")
         return outcome
@@ -359,7 +367,7 @@ class Flow:
         self._wait_for_deadline(step)
         return Outcome(None)
 
-    def _run_jobs(self, name: str, kind: str, jobs: Iterable[Job[Any]]) -> list[Any]:
+    def _run_jobs(self, name: str, kind: str, jobs: list[Job[Any]]) -> list[Any]:
         with self._step(name, kind) as step:
             # The function is not replayed while jobs are unfinished, so a step that has not ended is new.
             if step.ended_at is None:
@@ -371,16 +379,16 @@ class Flow:
                 step.ended_at = self._ctx.time
             rows = self._actor.outcomes.range((self._position, 0), (self._position + 1, 0))
             outcomes = [outcome for _, outcome in rows]
-        errors = [outcome.error for outcome in outcomes if outcome.error is not None]
-        if errors:
-            may_have_acted = any(outcome.may_have_acted for outcome in outcomes)
-            raise JobFailedError(name, errors[0], may_have_acted)
+        for outcome in outcomes:
+            if outcome.error is not None:
+                may_have_acted = any(each.error is None or each.may_have_acted for each in outcomes)
+                raise JobFailedError(name, outcome.job_id, outcome.error, may_have_acted)
         return [outcome.unwrap() for outcome in outcomes]
 
 
-async def _outcome_of(work: Awaitable[object]) -> Outcome:
+async def _outcome_of[T](function: Callable[[T], Awaitable[object]], argument: T) -> Outcome:
     try:
-        value = await work
+        value = await function(argument)
     except ApplicationError as error:
         return Outcome(error=error)
     return Outcome(deepcopy(value))  # The function may still hold the value, and change it later.

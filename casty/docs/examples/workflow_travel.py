@@ -4,6 +4,7 @@ The job handlers only log what they would do. Replace them with calls to your pr
 """
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -50,12 +51,23 @@ class Trip(Workflow[Plan, list[str]]):
             except JobFailedError as failure:
                 if failure.may_have_acted:
                     to_cancel.append((number, item))
-                for booked_number, booked_item in reversed(to_cancel):
-                    await flow.job(f"cancel {booked_number}", Cancel(booked_item, flow.key))
+                if remaining := await cancel_bookings(flow, to_cancel):
+                    raise ApplicationError(f"{failure}; could not cancel: {', '.join(remaining)}") from None
                 raise
             codes.append(code)
             to_cancel.append((number, item))
         return codes
+
+
+async def cancel_bookings(flow: Flow, bookings: list[tuple[int, str]]) -> list[str]:
+    """Try to cancel every numbered item, in reverse order. Return the items that may still be booked."""
+    remaining: list[str] = []
+    for number, item in reversed(bookings):
+        try:
+            await flow.job(f"cancel {number}", Cancel(item, flow.key))
+        except JobFailedError:
+            remaining.append(item)
+    return remaining
 
 
 @dataclass(frozen=True)
@@ -91,15 +103,21 @@ class Expense(Workflow[Submit | Decide, str]):
         claim = await flow.receive("submit", Submit)
         verdict = "expired"
         for day in range(3):
-            await flow.job(f"ask {day}", Mail("please decide", flow.key))
+            await notify(flow, f"ask {day}", "please decide")
             decision = await flow.receive(f"decision {day}", Decide, timeout=timedelta(days=1))
             if decision is not None:
                 verdict = "approved" if decision.is_approved else "rejected"
                 break
         if verdict == "approved":
             await flow.job("reimburse", Reimburse(claim.cents, flow.key))
-        await flow.job("report", Mail(verdict, flow.key))
+        await notify(flow, "report", verdict)
         return verdict
+
+
+async def notify(flow: Flow, step: str, text: str) -> None:
+    """Send a mail. If that fails, the history records the error, but the expense is not affected."""
+    with suppress(JobFailedError):
+        await flow.job(step, Mail(text, flow.key))
 
 
 async def book(job: Book, ctx: JobContext) -> str:
