@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from casty.base.shell import shell_word
 from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.main import main
@@ -181,41 +180,32 @@ def test_a_misspelled_command_line_gets_a_suggestion(
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    "line",
     [
-        ("backup --seeds=a:1 'my file;'", ["create 'my file;' --seeds a:1"]),
-        ("backup file --ver --seeds a:1", ["verify file"]),
-        ("backup --list dir --chain 2", ["list dir --chain 2"]),
-        ("backup s3://b/p", ["list s3://b/p"]),
-        ("backup --take-over ID dir", ["take-over dir ID"]),
-        ("certificates tls", ["issue tls"]),
-        ("certificates --days 7 tls --member a b", ["issue tls --member a b --days 7"]),
-        ("certificates tls --drop-old-authorities", ["drop-old-authorities tls"]),
-        (
-            "certificates tls --client c --new-authority --revoke a b --yes",
-            ["revoke tls a b --yes", "new-authority tls", "issue tls --client c"],
-        ),
+        "backup file",
+        "backup --seeds=a:1 'my file;'",
+        "backup file --ver --seeds a:1",
+        "backup --list dir --chain 2",
+        "backup s3://b/p",
+        "backup --take-over ID dir",
+        "certificates tls",
+        "certificates --days 7 tls --member a b",
+        "certificates tls --drop-old-authorities",
+        "certificates tls --client c --new-authority --revoke a b --yes",
+        # The value of an option must not be taken for the verb.
+        "certificates --client issue tls",
     ],
 )
-def test_a_command_without_its_verb_only_prints_the_new_form(
-    old: str,
-    new: list[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+def test_a_command_without_its_verb_does_nothing_and_fails(
+    line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    words = shlex.split(old)
+    words = shlex.split(line)
     with pytest.raises(SystemExit) as ended:
         main(words)
     assert ended.value.code == EXIT_USAGE
     assert not list(tmp_path.iterdir())
-
-    advised = capsys.readouterr().err.splitlines()[-1].strip().split(" && ")
-    for line, expected in zip(advised, new, strict=True):
-        arguments = [words[0], *shlex.split(expected)]
-        assert line == " ".join(map(shell_word, ["casty", *arguments]))
-        parse(arguments)
+    assert capsys.readouterr().err.startswith(f"casty {words[0]}: unknown ")
 
 
 def test_an_option_may_separate_two_node_ids_but_a_third_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -130,10 +130,7 @@ def test_the_audit_ignores_only_later_transfers(tmp_path: Path) -> None:
 @pytest.mark.extended
 @pytest.mark.processes
 def test_a_process_that_falls_back_to_the_installed_library_fails_the_run(tmp_path: Path) -> None:
-    # This file selects the installed command's syntax, but the tree has no package to import.
-    marker = tmp_path / "empty/casty/cli/old_forms.py"
-    marker.parent.mkdir(parents=True)
-    marker.touch()
+    (tmp_path / "empty").mkdir()
     with pytest.raises(CheckError, match=r"n1 must import Casty from .*empty, but imported"):
         asyncio.run(upgrade.run(tmp_path, tmp_path / "empty", ROOT))
 
