@@ -197,13 +197,13 @@ def check_node(python: Path, folder: Path) -> None:
 
 
 def check_readme(python: Path, folder: Path) -> None:
-    """Check that the README's durable actor keeps its balance between two runs."""
+    """Check that the README's replicated actor keeps its balance between two runs."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"<!-- test: durable -->\n```python\n(.*?)```", readme, re.DOTALL)
     (folder / "bank.py").write_text(code, encoding="utf-8")
     balances = [run(python, "bank.py", cwd=folder).strip() for _ in range(2)]
     if balances != ["50", "100"]:
-        sys.exit(f"the README's durable actor printed {balances} instead of 50 and 100")
+        sys.exit(f"the README's replicated actor printed {balances} instead of 50 and 100")
 
 
 def check_missing_extra(python: Path, folder: Path) -> None:

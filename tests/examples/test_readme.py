@@ -6,13 +6,15 @@ import asyncio
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+import casty
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
 from tests.project.documents import BLOCK, README, blocks
-from tests.support import DOCS
+from tests.support import DOCS, ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -36,6 +38,23 @@ def test_every_program_is_tested() -> None:
     assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "raft", "durable", "cluster"]
 
 
+def test_no_code_block_scrolls_sideways() -> None:
+    code = "".join(re.findall(r"^```\w+\n(.*?)^```", README, re.DOTALL | re.MULTILINE))
+    assert code
+    assert [line for line in code.splitlines() if len(line) > 88] == []
+
+
+def test_home_page_and_package_describe_casty_as_the_readme_does() -> None:
+    opening = " ".join(README.split("\n\n")[1].split())
+    home_page = (DOCS / "index.md").read_text(encoding="utf-8")
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert " ".join(home_page.split()).startswith(f"# Casty {opening}")
+    assert " ".join((casty.__doc__ or "").split()).startswith(opening)
+    assert project["description"].lower() in opening.lower()
+    (status,) = [name for name in project["classifiers"] if name.startswith("Development Status")]
+    assert f"is in {status.split()[-1].lower()}" in README
+
+
 async def test_local_actor_prints_its_greeting(tmp_path: Path) -> None:
     (tmp_path / "hello.py").write_text(PROGRAMS["local"][0])
     assert await output_of("python hello.py", tmp_path) == "Hello, world!"
@@ -52,7 +71,7 @@ async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp
         assert sorted(output.splitlines()) == sorted(["Hello, cluster!", *applied * runs])
 
 
-async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
+async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
     crashed = await asyncio.to_thread(

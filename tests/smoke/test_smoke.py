@@ -99,7 +99,7 @@ def test_readme_actor_prints_its_greeting() -> None:
     assert run_python("hello.py") == "Hello, world!\n"
 
 
-def test_readme_durable_actor_keeps_its_balance() -> None:
+def test_readme_replicated_actor_keeps_its_balance() -> None:
     Path("bank.py").write_text(EXAMPLES["durable"], encoding="utf-8")
     assert run_python("bank.py").splitlines()[-1] == "50"
     assert run_python("bank.py").splitlines()[-1] == "100"
