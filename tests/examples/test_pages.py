@@ -1,19 +1,32 @@
-"""The example pages match the example source files."""
+"""The example pages link to their source files, and the built manual includes those files."""
 
 from __future__ import annotations
 
-from tests.examples.pages import EXAMPLES, PAGES, files_of, with_files
+import re
+import shutil
+from pathlib import Path
 
-LINKED = {"workflow.py": "workflow.md", "workflow_travel.py": "workflow.md"}
-"""The files that a page links to instead of showing them, because readers use them without reading them."""
+from manual.pages import Site
+from tests.examples.pages import EXAMPLES, PAGES, files_of
 
 
-def test_each_file_is_on_one_page_in_full_or_linked() -> None:
-    """If this fails, run `python -m tests.examples.pages`."""
+def test_each_file_is_linked_from_the_page_of_one_example() -> None:
     files = [path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".html")]
-    shown = [file for page in PAGES for file in files_of(page.stem)]
-    assert sorted([*shown, *LINKED]) == sorted(files)
-    for file, name in LINKED.items():
-        assert f"]({file})" in (EXAMPLES / name).read_text(encoding="utf-8")
+    listed = [file for page in PAGES for file in files_of(page.stem)]
+    assert sorted(listed) == sorted(files)
     for page in PAGES:
-        assert page.read_text(encoding="utf-8") == with_files(page.read_text(encoding="utf-8"))
+        text = page.read_text(encoding="utf-8")
+        for file in files_of(page.stem):
+            assert f"### {file}\n\n[`{file}`]({file})" in text, f"the section must start with a link to {file}"
+
+
+def test_the_manual_includes_the_files_that_a_page_links_to(tmp_path: Path) -> None:
+    root, sources = tmp_path.resolve() / "repository", tmp_path / "sources"
+    shutil.copytree(EXAMPLES, root / "casty/docs/examples")
+    (root / "casty/docs/index.md").touch()
+    Site(root).write(sources)
+    for page in PAGES:
+        text = (sources / "examples" / page.name).read_text(encoding="utf-8")
+        paths = re.findall(r"^```\{literalinclude\} /(.+)$", text, re.MULTILINE)
+        included = [(sources / path).read_bytes() for path in paths]
+        assert included == [(EXAMPLES / file).read_bytes() for file in files_of(page.stem)], page.name
