@@ -19,6 +19,7 @@ from casty.cli.admin import progress
 from casty.cli.admin.status import format_report
 from casty.cli.admin.tables import TextTable, format_blocks
 from casty.cli.arguments import parse
+from casty.cli.node.settings import SETTINGS
 from casty.cli.output import format_text, say, warn
 from casty.monitoring.report import Report
 from casty.monitoring.tables import HEADER
@@ -206,6 +207,21 @@ def help_texts(*command: str) -> Iterator[str]:
     indent = "    " if command else "  "
     for name in re.findall(rf"(?m)^{indent}([a-z][a-z-]+)  ", text):
         yield from help_texts(*command, name)
+
+
+def test_the_help_of_a_node_lists_every_setting_once_under_a_heading() -> None:
+    text = next(help_texts("node"))
+    assert re.findall(r"(?m)^(\w[\w ]*):$", text) == [
+        "options",
+        "common options",
+        "TLS",
+        "storage and backup",
+        "tuning",
+        "emergencies",
+        "test launchers",
+    ]
+    flags = [setting.flag for name, setting in SETTINGS.items() if name != "app"]
+    assert sorted(re.findall(r"(?m)^  (--[a-z-]+)", text)) == sorted([*flags, "--describe"])
 
 
 @pytest.mark.extended

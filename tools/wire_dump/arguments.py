@@ -122,26 +122,25 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="FILE",
         help="one or more captures, or a trace, a stream of frames or hex text; - for standard input",
     )
-    parser.add_argument(
+    group = parser.add_argument_group("input options")
+    group.add_argument(
         "--input", choices=[str(kind) for kind in Kind], help="the input format (default: detected)"
     )
-    parser.add_argument(
+    group.add_argument(
         "--resync", action="store_true", help="search for frames in streams that do not start with one"
     )
-    parser.add_argument(
+    group.add_argument(
         "--names",
         type=argument,
         default="",
         metavar="n1=HOST:PORT,…",
         help="map addresses to node ids",
     )
-    parser.add_argument(
-        "-f", dest="filter", type=argument, metavar="EXPR", help="select only frames that match"
-    )
-    parser.add_argument("--since", type=_seconds, metavar="SECONDS", help="skip frames before this time")
-    parser.add_argument("--until", type=_seconds, metavar="SECONDS", help="skip frames after this time")
-    parser.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
-    parser.add_argument(
+    group.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help="select only frames that match")
+    group.add_argument("--since", type=_seconds, metavar="SECONDS", help="skip frames before this time")
+    group.add_argument("--until", type=_seconds, metavar="SECONDS", help="skip frames after this time")
+    group.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
+    group.add_argument(
         "--redact",
         action="append",
         type=argument,
@@ -149,7 +148,7 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="ACTOR.FIELD",
         help="hide a field; actor or field may be *",
     )
-    parser.add_argument(
+    group.add_argument(
         "--strict", action="store_true", help=f"exit with status {EXIT_UNREADABLE} if some bytes are not frames"
     )
     return parser
@@ -157,7 +156,8 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
 
 def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     """Add the options shared by all commands that print frames, and return the parser."""
-    parser.add_argument(
+    group = parser.add_argument_group("output options")
+    group.add_argument(
         "-o",
         dest="output",
         type=argument,
@@ -165,7 +165,7 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="FORM",
         help="text, json, hex, fields=NAME,…",
     )
-    parser.add_argument(
+    group.add_argument(
         "-d",
         dest="detail",
         type=int,
@@ -173,9 +173,9 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         default=1,
         help="detail level: 0 types, 1 key fields, 2 all fields, 3 bytes, 4 connections",
     )
-    parser.add_argument("-t", dest="times", choices=["rel", "abs", "delta"], default="rel")
-    parser.add_argument("--color", choices=["auto", "always", "never"], default="auto")
-    parser.add_argument(
+    group.add_argument("-t", dest="times", choices=["rel", "abs", "delta"], default="rel")
+    group.add_argument("--color", choices=["auto", "always", "never"], default="auto")
+    group.add_argument(
         "--show-payload",
         type=_count,
         nargs="?",
@@ -183,7 +183,7 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="N",
         help="expand nested and long values, up to N characters per line (default: no limit)",
     )
-    parser.add_argument("--writes", action="store_true", help="list the writes of each batch in text output")
+    group.add_argument("--writes", action="store_true", help="list the writes of each batch in text output")
     return parser
 
 
