@@ -30,7 +30,7 @@ type Seen = list[tuple[str, object]]
 
 async def _request_page(client: Client, cursor: bytes | None, name: str = NAME) -> Response:
     """Request the page that follows `cursor` in the change feed of the actor type `name`, without waiting."""
-    return await client.request("changes", name, COUNTER_QUERY, None, cursor, False)
+    return await client.request_with_retries("changes", name, COUNTER_QUERY, None, cursor, False)
 
 
 def _decode_page(response: Response) -> tuple[Seen, list[bytes], bool]:

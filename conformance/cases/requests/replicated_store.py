@@ -322,7 +322,7 @@ async def observe(client: Client, known: bytes | None, query: Sequence[object] =
     end = time.monotonic() + client.peer.timeout
     response = Response("unchanged")
     while response.status == "unchanged" and time.monotonic() < end:
-        response = await client.request("observe", *query, known)
+        response = await client.request_with_retries("observe", *query, known)
     match response.status == "ok" and response.value:
         case [bytes(version), bytes(data)] if version != known:
             return version, value_in(data)

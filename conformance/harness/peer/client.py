@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -98,6 +99,19 @@ class Client:
         """Send a REQUESTS frame with a single request, and wait for its response."""
         [id] = self.send_requests(kind, item, session=session, first_open=first_open)
         return await self.response(id)
+
+    async def request_with_retries(self, kind: str, *item: object) -> Response:
+        """Send a request that needs no session, and retry it while the node answers not_executed (SESSION-3).
+
+        A node that has just started may lead before it serves observers and change feeds (CHECK-2). If it
+        still refuses the request at the case's timeout, return that refusal.
+        """
+        deadline = time.monotonic() + self.peer.timeout
+        response = await self.request(kind, *item)
+        while response.status == "not_executed" and time.monotonic() < deadline:
+            await self.sleep(0.05)
+            response = await self.request(kind, *item)
+        return response
 
     async def response(self, id: int) -> Response:
         """Wait for the response to the batched request `id`. Responses may arrive in any order."""
