@@ -1,4 +1,4 @@
-"""Draws the README's chart: eight workloads, including those where another system is faster than Casty."""
+"""Draws the README's chart: six workloads, including those where another system is faster than Casty."""
 
 from __future__ import annotations
 
@@ -13,16 +13,24 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANELS: Final = {
-    "TPC-C mix, 32 at a time": "Derived from TPC-C, 32 at a time",
-    "TPC-C mix, 1 at a time": "Derived from TPC-C, 1 at a time",
-    "transfer, 10 accounts, 64 at a time": "Transfers, 10 accounts, 64 at a time",
-    "transfer, 1,000 accounts, 64 at a time": "Transfers, 1,000 accounts, 64 at a time",
-    "checkout with a job, 64 at a time": "Checkouts with a job, 64 at a time",
-    "transfer, 1,000 accounts, 1 at a time": "Transfers, 1,000 accounts, 1 at a time",
-    "local ask": "Asks within one process, not durable",
-    "query 1,000 counters, 64 at a time": "Queries, 64 at a time",
+    "append_command, 64 at a time": "Raft appends, 64 at a time",
+    "local ask": "Requests to a local actor",
+    "echo 1,000 dataclasses, 1 at a time": "Round trips with 1,000 dataclasses",
+    "echo 400 kB of JSON, 1 at a time": "Round trips with 400 kB of JSON",
+    "transfer, 10 accounts, 64 at a time": "Transfers among 10 accounts, 64 at a time",
+    "TPC-C mix, 32 at a time": "Transactions from TPC-C, 32 at a time",
 }
 """The title of each panel, by workload, row by row. The manual's tables have all workloads."""
+
+LABELS: Final = {
+    "Casty": "Casty",
+    "etcd": "etcd",
+    "gRPC": "gRPC",
+    "Pykka": "Pykka",
+    "PostgreSQL": "PostgreSQL",
+    "PL/pgSQL": "PostgreSQL with\nstored functions",
+}
+"""The label of each system that the chart shows, by system name. The manual's tables have all systems."""
 
 # The background is transparent, so each color must be legible on both white and near-black.
 TEXT_COLOR: Final = "#727b87"
@@ -72,16 +80,17 @@ def draw(sections: Mapping[str, Section]) -> Figure:
     from matplotlib.patches import Patch
 
     results = {workload: bars for section in sections.values() for workload, bars in section["panels"].items()}
-    figure = Figure(figsize=(8.8, 5.8), layout="constrained")
-    grid = figure.add_gridspec(4, 2, hspace=0.12)
+    figure = Figure(figsize=(8.8, 4.6), layout="constrained")
+    # The last row has three bars, and the others have two.
+    grid = figure.add_gridspec(3, 2, hspace=0.12, height_ratios=(2, 2, 3))
     for position, (workload, title) in enumerate(PANELS.items()):
-        bars = results.get(workload, {})
-        if len(bars) > 1:
-            _draw_panel(figure.add_subplot(grid[position]), title, bars)
+        rates = {name: bar["rate"] for name, bar in results.get(workload, {}).items() if name in LABELS}
+        if len(rates) > 1:
+            _draw_panel(figure.add_subplot(grid[position]), title, rates)
     legend = figure.legend(
         handles=[
-            Patch(color=FASTEST_COLOR, label="Casty is fastest"),
-            Patch(color=SLOWER_COLOR, label="Casty is slower than another system"),
+            Patch(color=FASTEST_COLOR, label="Casty is faster"),
+            Patch(color=SLOWER_COLOR, label="Another system is faster"),
         ],
         title="Operations per second: longer is better. Each panel has its own scale, which starts at zero.",
         loc="outside lower center",
@@ -93,28 +102,21 @@ def draw(sections: Mapping[str, Section]) -> Figure:
     return figure
 
 
-def _draw_panel(axes: Axes, title: str, bars: Mapping[str, Bar]) -> None:
-    """Draw a throughput bar for each system, with the fastest at the top."""
-    names = sorted(bars, key=lambda name: bars[name]["rate"], reverse=True)
-    rates = [bars[name]["rate"] for name in names]
+def _draw_panel(axes: Axes, title: str, rates: Mapping[str, float]) -> None:
+    """Draw a bar for each system's operations per second, with the fastest at the top."""
+    names = sorted(rates, key=lambda name: rates[name], reverse=True)
+    widths = [rates[name] for name in names]
     casty_color = FASTEST_COLOR if names[0] == CASTY.name else SLOWER_COLOR
     colors = [casty_color if name == CASTY.name else PEER_COLOR for name in names]
 
-    drawn = axes.barh(names, rates, height=0.72, color=colors)
-    axes.bar_label(drawn, [_label(bars[name]) for name in names], padding=4, color=TEXT_COLOR)
+    bars = axes.barh([LABELS[name] for name in names], widths, height=0.72, color=colors)
+    axes.bar_label(bars, [f"{rounded(width)}/s" for width in widths], padding=4, color=TEXT_COLOR)
     axes.set_title(title, loc="left", size=10, weight="bold", color=TEXT_COLOR)
-    # Leave room for the longest bar's label, and for three bars, so that bars are equally thick in all panels.
-    axes.set_xlim(0, 1.9 * rates[0])
-    axes.set_ylim(max(len(names), 3) - 0.5, -0.5)
+    axes.set_xlim(0, 1.4 * widths[0])  # leaves room for the longest bar's label
+    axes.set_ylim(len(names) - 0.5, -0.5)
     axes.set_xticks([])
     axes.set_frame_on(False)
     axes.tick_params(length=0, labelcolor=TEXT_COLOR)
-
-
-def _label(bar: Bar) -> str:
-    """Format a result's throughput, and its 99th-percentile latency if that was measured."""
-    throughput = f"{rounded(bar['rate'])}/s"
-    return f"{throughput} · p99 {bar['p99']}" if bar["p99"] else throughput
 
 
 def rounded(rate: float) -> str:
