@@ -18,7 +18,7 @@ PANELS: Final = {
     "echo 1,000 dataclasses, 1 at a time": "Round trips with 1,000 dataclasses",
     "echo 400 kB of JSON, 1 at a time": "Round trips with 400 kB of JSON",
     "transfer, 10 accounts, 64 at a time": "Transfers among 10 accounts, 64 at a time",
-    "TPC-C mix, 32 at a time": "Transactions from TPC-C, 32 at a time",
+    "TPC-C mix, 32 at a time": "Derived from TPC-C, 32 at a time",
 }
 """The title of each panel, by workload, row by row. The manual's tables have all workloads."""
 
@@ -81,7 +81,7 @@ def draw(sections: Mapping[str, Section]) -> Figure:
 
     results = {workload: bars for section in sections.values() for workload, bars in section["panels"].items()}
     figure = Figure(figsize=(8.8, 4.6), layout="constrained")
-    # The last row has three bars, and the others have two.
+    # The panels in the last row have three bars, and the others have two.
     grid = figure.add_gridspec(3, 2, hspace=0.12, height_ratios=(2, 2, 3))
     for position, (workload, title) in enumerate(PANELS.items()):
         rates = {name: bar["rate"] for name, bar in results.get(workload, {}).items() if name in LABELS}
