@@ -217,8 +217,8 @@ def commands() -> Iterator[str]:
         "[connection options](#connection-options)": connection_options,
     }
     yield "# Commands\n"
-    yield "This page collects the `--help` text of `casty`. A value in parentheses after a description is the"
-    yield "default. [`conformance`](../../../conformance/README.md) and"
+    yield "This page collects the `--help` text of `casty`."
+    yield "[`conformance`](../../../conformance/README.md) and"
     yield "[`casty-wire-dump`](../../../tools/wire_dump/README.md) have their own pages.\n"
     yield "## Connection options\n"
     yield from table(("argument", "meaning"), connection_options)
