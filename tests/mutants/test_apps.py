@@ -30,4 +30,7 @@ MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in QUICK], ids=QUICK)
 def test_application_simulator_detects_the_injected_bug(mutant: Mutant) -> None:
-    assert try_mutant(mutant, range(SEEDS_MAX), TOOLS[APPS]).seed is not None
+    """The search starts at the seed that last killed the mutant, because each seed takes several seconds."""
+    assert mutant.seeds is not None
+    seeds = range(mutant.seeds - 1, SEEDS_MAX)
+    assert try_mutant(mutant, seeds, TOOLS[APPS]).seed is not None
