@@ -160,7 +160,11 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
             "certificates revok --client a",
             "casty certificates: unknown command 'revok'; did you mean 'revoke'?",
         ),
-        ("fly", "casty: unknown command 'fly'; see `casty --help`"),
+        (
+            "backup out.bak",
+            "casty backup: unknown command 'out.bak'; expected one of: create, verify, list, take-over",
+        ),
+        ("--fly", "casty: unknown option '--fly'; see `casty --help`"),
         ("--verison", "casty: unknown option '--verison'; did you mean '--version'?"),
         ("actors lsit", "casty actors: unknown command 'lsit'; did you mean 'list'?"),
         ("actors list --prefx a", "casty actors list: unknown option '--prefx'; did you mean '--prefix'?"),
