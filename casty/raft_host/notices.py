@@ -128,7 +128,8 @@ def _membership_line(
             level = logging.ERROR
             text = (
                 f"cannot form a cluster of {expected} while {len(discovered)} servers are connected "
-                f"({_names(discovered)}): stop those that do not belong"
+                f"({_names(discovered)}): stop those that do not belong, or correct expected_cluster_size "
+                "on every node"
             )
         case MemberReplaced(member, found) if is_in_memory:
             level = logging.ERROR

@@ -102,3 +102,5 @@ async def test_surplus_node_before_formation_is_named_in_the_log(caplog: pytest.
                 await meshed(a, b, c)
                 await until(lambda: "cannot form a cluster of 2" in caplog.text)
                 assert all(f"{name}/" in caplog.text for name in "abc")
+                reports = [line for line in caplog.messages if "cannot form a cluster of 2" in line]
+                assert all("correct expected_cluster_size" in line for line in reports)
