@@ -23,6 +23,7 @@ EXIT_INTERRUPTED: Final = 130
 
 COMMANDS: Final = ("show", "live", "decode", "encode", "check", "stats", "follow", "replay", "graph")
 
+_COLOR_HELP: Final = "when to use colors; auto uses them in a terminal (default: %(default)s)"
 _FILTER_HELP: Final = (
     'Filters (-f) use the field names of the specification: type==AE and term>=3 and src=="n1". '
     f"They also accept {', '.join(METADATA_FIELDS)}."
@@ -173,8 +174,15 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         default=1,
         help="detail level: 0 types, 1 key fields, 2 all fields, 3 bytes, 4 connections",
     )
-    group.add_argument("-t", dest="times", choices=["rel", "abs", "delta"], default="rel")
-    group.add_argument("--color", choices=["auto", "always", "never"], default="auto")
+    group.add_argument(
+        "-t",
+        dest="times",
+        choices=["rel", "abs", "delta"],
+        default="rel",
+        help="timestamps: rel is the time since the start of the input, abs is the date and time, and delta is "
+        "the time since the previous line (default: %(default)s)",
+    )
+    group.add_argument("--color", choices=["auto", "always", "never"], default="auto", help=_COLOR_HELP)
     group.add_argument(
         "--show-payload",
         type=_count,
@@ -229,7 +237,7 @@ def _encode(parser: argparse.ArgumentParser) -> None:
 
 def _check(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-o", dest="output", default="text", choices=["text", "json"])
-    parser.add_argument("--color", choices=["auto", "always", "never"], default="auto")
+    parser.add_argument("--color", choices=["auto", "always", "never"], default="auto", help=_COLOR_HELP)
     parser.add_argument(
         "--complete",
         action=argparse.BooleanOptionalAction,

@@ -185,7 +185,7 @@ class Settings:
         None,
         _seconds_or_zero,
         "SECONDS",
-        "time limit for a message of a replicated actor; half the election timeout by default, 0 for none",
+        "time limit for a message of a replicated actor; 0 for none (default: half the election timeout)",
     )
     shutdown_timeout: float = _row(
         10.0, _seconds_or_zero, "SECONDS", "time for actors to drain their mailboxes in a graceful shutdown"
