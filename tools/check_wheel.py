@@ -199,7 +199,7 @@ def check_node(python: Path, folder: Path) -> None:
 def check_readme(python: Path, folder: Path) -> None:
     """Check that the README's replicated actor keeps its balance between two runs."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    (code,) = re.findall(r"<!-- test: durable -->\n```python\n(.*?)```", readme, re.DOTALL)
+    (code,) = re.findall(r"<!-- test: replicated -->\n```python\n(.*?)```", readme, re.DOTALL)
     (folder / "bank.py").write_text(code, encoding="utf-8")
     balances = [run(python, "bank.py", cwd=folder).strip() for _ in range(2)]
     if balances != ["50", "100"]:

@@ -35,7 +35,7 @@ runpy.run_path("bank.py", {"print": print_and_crash}, "__main__")
 
 
 def test_every_program_is_tested() -> None:
-    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "raft", "durable", "cluster"]
+    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "raft", "replicated", "cluster"]
 
 
 def test_no_code_block_scrolls_sideways() -> None:
@@ -73,7 +73,7 @@ async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp
 
 async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
     """[ACTOR-98]"""
-    (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
+    (tmp_path / "bank.py").write_text(PROGRAMS["replicated"][0])
     crashed = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", KILL_AT_PRINT], cwd=tmp_path, capture_output=True, text=True
     )
@@ -92,7 +92,7 @@ async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> N
 
 @pytest.mark.platforms("linux", "darwin", reason="types into a pseudoterminal")
 async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path) -> None:
-    (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
+    (tmp_path / "bank.py").write_text(PROGRAMS["replicated"][0])
     (command,) = re.findall(r"`(casty dev [^`]+)`", README)
     async with running([*command.split(), *FREE_PORTS], tmp_path) as dev:
         seeds = (await dev.wait_for_line(r"CASTY_SEEDS=(\S+)"))[1].split(",")

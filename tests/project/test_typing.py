@@ -29,7 +29,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     readme = tmp_path / "hello.py"
     readme.write_text(programs["local"][0].replace('greeter.send("world")', wrong))
     (tmp_path / "nodes.py").write_text(programs["raft"][0])
-    (tmp_path / "bank.py").write_text(programs["durable"][0])
+    (tmp_path / "bank.py").write_text(programs["replicated"][0])
     (tmp_path / "client.py").write_text(programs["cluster"][0])
     # Concurrent runs must not share a cache, and errors outside the programs are irrelevant here.
     mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")

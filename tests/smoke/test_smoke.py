@@ -100,13 +100,13 @@ def test_readme_actor_prints_its_greeting() -> None:
 
 
 def test_readme_replicated_actor_keeps_its_balance() -> None:
-    Path("bank.py").write_text(EXAMPLES["durable"], encoding="utf-8")
+    Path("bank.py").write_text(EXAMPLES["replicated"], encoding="utf-8")
     assert run_python("bank.py").splitlines()[-1] == "50"
     assert run_python("bank.py").splitlines()[-1] == "100"
 
 
 def test_readme_cluster_survives_a_killed_leader() -> None:
-    Path("bank.py").write_text(EXAMPLES["durable"], encoding="utf-8")
+    Path("bank.py").write_text(EXAMPLES["replicated"], encoding="utf-8")
     (command,) = re.findall(r"`(casty dev [^`]+)`", README)
     with start_python("-m", *command.split(), "--port=0", "--http=0") as dev:
         seeds = dev.wait_for_line(r"CASTY_SEEDS=(\S+)")[1].split(",")
