@@ -41,8 +41,8 @@ def test_every_logger_adds_the_fields() -> None:
     """Library modules get their loggers from `logger_of`. The two exceptions only add a handler or
     set a level.
     """
-    examples = ROOT / "casty" / "docs"
-    modules = [path for path in (ROOT / "casty").rglob("*.py") if examples not in path.parents]
+    manual = ROOT / "casty" / "docs"
+    modules = [path for path in (ROOT / "casty").rglob("*.py") if manual not in path.parents]
     users = {path.name for path in modules if "getLogger(" in path.read_text(encoding="utf-8")}
     assert users == {"logs.py", "computers.py", "process.py"}
 

@@ -32,5 +32,6 @@ MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 def test_application_simulator_detects_the_injected_bug(mutant: Mutant) -> None:
     """The search starts at the seed that last killed the mutant, because each seed takes several seconds."""
     assert mutant.seeds is not None
-    seeds = range(mutant.seeds - 1, SEEDS_MAX)
+    last_kill = mutant.seeds - 1  # the table counts the seeds that were needed, and the first seed is 0
+    seeds = range(last_kill, SEEDS_MAX)
     assert try_mutant(mutant, seeds, TOOLS[APPS]).seed is not None

@@ -103,8 +103,8 @@ class Client:
     async def request_with_retries(self, kind: str, *item: object) -> Response:
         """Send a request that needs no session, and retry it while the node answers not_executed (SESSION-3).
 
-        A node that has just started may lead before it serves observers and change feeds (CHECK-2). If it
-        still refuses the request at the case's timeout, return that refusal.
+        A node that has just started may lead before it serves observers and change feeds (CHECK-2).
+        Return the last refusal if the case's timeout expires.
         """
         deadline = time.monotonic() + self.peer.timeout
         response = await self.request(kind, *item)
