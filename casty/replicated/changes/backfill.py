@@ -26,9 +26,15 @@ class IndexBackfill(PipelineObserver):
         self._scheduler = scheduler
         self._has_passed = has_passed
         pipeline.subscribe(self)
-        node.on_tick(self.pending_state_begins)
+        node.on_tick(self._schedule_build)
 
     def pending_state_begins(self) -> None:
+        self._schedule_build()
+
+    def check_passed(self) -> None:
+        self._schedule_build()
+
+    def _schedule_build(self) -> None:
         if self._pipeline.is_ready and (self.declared or self._pipeline.pending.indexed):
             self._scheduler.add(Kind.BACKGROUND, self._build_next)
 
