@@ -22,6 +22,7 @@ from casty.serialization.relocation import Relocations
 from casty.serialization.type_filter import TypeFilter
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.serialization.value_limits import check_value
+from tests.serialization.inside import using_accelerator
 from tests.support import ROOT, seeds
 
 IS_PURE_PYTHON = msgpack.Unpacker.__module__ == "msgpack.fallback"
@@ -168,12 +169,14 @@ def test_ordinary_values_are_walked_only_with_pure_python_msgpack(
     walked: list[bytes] = []
     monkeypatch.setattr(value_limits, "_walk", walked.append)
     random = Random(0)
-    codec, readers = new_readers(mode)
     document = [{"name": "é" * 20, "scores": [random.random(), -1]} for _ in range(300)]
-    for value in (document, list(map(Box, document)), random.randbytes(100_000)):
-        data = codec.encode(Box(value))
-        for read in readers:
-            read(data)
+    # The accelerator would handle these values before they reached the shortcuts.
+    with using_accelerator(None):
+        codec, readers = new_readers(mode)
+        for value in (document, list(map(Box, document)), random.randbytes(100_000)):
+            data = codec.encode(Box(value))
+            for read in readers:
+                read(data)
     assert bool(walked) == IS_PURE_PYTHON
 
 
