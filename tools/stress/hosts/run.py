@@ -91,6 +91,7 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
 async def try_host(host: str, folder: Path) -> str:
     """Run one host and kill the leader while it makes calls. Return a summary, or raise CheckError."""
     (folder / "queue").mkdir(parents=True)
+    (folder / "outbox").mkdir()
     (path := folder / "records").touch()
 
     def check_log() -> None:
