@@ -67,7 +67,11 @@ def is_interrupted_in_c(limit: TimeLimit, call: Call) -> bool:
         finally:
             limit.leave()
     except TimeLimitExceeded as error:
-        return CHECKPOINT in [frame.name for frame in traceback.extract_tb(error.__traceback__)]
+        # A slow tracer, such as coverage, can be interrupted again while the first exception propagates.
+        first: BaseException = error
+        while first.__context__ is not None:
+            first = first.__context__
+        return CHECKPOINT in [frame.name for frame in traceback.extract_tb(first.__traceback__)]
     finally:
         limit.slice_ends()
         limit.end()
