@@ -130,6 +130,7 @@ class TimeLimit(SliceObserver):
         self._alarmed_at = (0, 0)
         """The frame and the instruction at the last alarm."""
         self._handler = self._on_alarm
+        self._is_handling_alarm = False
         self._has_alarm = self._is_armed = self._ends_process = False
         self._tool_id: int | None = None
         self._lock = threading.RLock()
@@ -240,22 +241,28 @@ class TimeLimit(SliceObserver):
         return True
 
     def _on_alarm(self, number: int, frame: FrameType | None) -> None:
-        if not self._is_armed or frame is None:
+        # Ignore an alarm that interrupts this handler, which can happen if the process stalls. Otherwise both
+        # calls could claim a `sys.monitoring` tool id, and one of the ids would leak.
+        if not self._is_armed or frame is None or self._is_handling_alarm:
             return
-        is_importing = self._is_protected_import(frame)
-        self._set_timers(is_importing=is_importing)
-        if is_importing:
-            self._alarm_meter.importing += self.seconds / STEPS
-            return
-        self._alarm_meter.elapsed += self.seconds / STEPS
-        if self._tool_id is not None and not self._alarm_meter.reads.is_reading:
-            self._stalled_alarms += 1
-        self._check(self._alarm_meter)
-        before = self._alarmed_at
-        self._alarmed_at = (id(frame), frame.f_lasti)
-        if self._is_late and self._is_running:
-            self._monitor(self._slice)
-            self.interrupt(frame, is_busy=before == self._alarmed_at)
+        self._is_handling_alarm = True
+        try:
+            is_importing = self._is_protected_import(frame)
+            self._set_timers(is_importing=is_importing)
+            if is_importing:
+                self._alarm_meter.importing += self.seconds / STEPS
+                return
+            self._alarm_meter.elapsed += self.seconds / STEPS
+            if self._tool_id is not None and not self._alarm_meter.reads.is_reading:
+                self._stalled_alarms += 1
+            self._check(self._alarm_meter)
+            before = self._alarmed_at
+            self._alarmed_at = (id(frame), frame.f_lasti)
+            if self._is_late and self._is_running:
+                self._monitor(self._slice)
+                self.interrupt(frame, is_busy=before == self._alarmed_at)
+        finally:
+            self._is_handling_alarm = False
 
     def _check(self, meter: _Meter) -> None:
         """Decide whether the transaction has exceeded the limit. Must be called in the loop's thread."""
@@ -301,6 +308,10 @@ class TimeLimit(SliceObserver):
                 self._tool_id = tool_id
             if self._tool_id is not None:
                 sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP | _EVENTS.PY_START)
+            # The slice may have ended since the watchdog read `_slice`, and the loop's thread may have exited.
+            # Check after enabling monitoring: if the slice ends any later, `slice_ends` turns it off.
+            if monitored_slice != self._slice:
+                self._stop_monitoring()
 
     def _on_event(self, code: CodeType, source: int, target: int = -1) -> None:
         if threading.get_ident() != self._thread_id or target > source or code.co_filename == __file__:

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
+from types import FrameType
 from typing import Any, NoReturn
 from uuid import uuid4
 
@@ -464,3 +465,96 @@ def test_time_limit_excludes_disk_reads() -> None:
                 await ref.ask(Act("spin"), timeout=BOUND)
 
     asyncio.run(serve())
+
+
+def monitoring_tools() -> list[str | None]:
+    """Return the owner of each `sys.monitoring` tool id. A leaked id can slow down every function call."""
+    return [sys.monitoring.get_tool(tool_id) for tool_id in range(6)]
+
+
+def run_slice(limit: time_limit.TimeLimit, transaction: Callable[[], object]) -> None:
+    limit.start()
+    limit.slice_begins()
+    try:
+        try:
+            limit.enter()
+            transaction()
+        finally:
+            limit.leave()
+    finally:
+        limit.leave()  # under a slow tracer, another alarm can interrupt the first call
+        limit.slice_ends()
+        limit.end()
+
+
+@pytest.mark.real_time
+@pytest.mark.platforms("linux", "darwin", reason="needs SIGALRM")
+@pytest.mark.timeout(method="thread")  # leaves SIGALRM to the time limit
+def test_monitoring_is_disabled_after_nested_alarms(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tool_id = sys.monitoring.use_tool_id
+
+    def use_tool_id_and_raise_alarm(tool_id: int, name: str) -> None:
+        monkeypatch.setattr(sys.monitoring, "use_tool_id", use_tool_id)
+        use_tool_id(tool_id, name)
+        signal.raise_signal(signal.SIGALRM)
+
+    before = monitoring_tools()
+    monkeypatch.setattr(sys.monitoring, "use_tool_id", use_tool_id_and_raise_alarm)
+    with pytest.raises(time_limit.TimeLimitExceeded):
+        run_slice(time_limit.TimeLimit(0.05), spin)
+    assert sys.monitoring.use_tool_id is use_tool_id, "no nested alarm was raised"
+    assert monitoring_tools() == before
+
+
+@pytest.mark.real_time
+def test_monitoring_is_disabled_if_the_loop_exits_during_a_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit = time_limit.TimeLimit(1.0)
+    started = threading.Event()
+    may_finish = threading.Event()
+
+    def transaction() -> None:
+        started.set()
+        may_finish.wait(BOUND)
+
+    def let_the_loop_exit() -> dict[int, FrameType]:
+        may_finish.set()
+        loop_thread.join()
+        return {}
+
+    before = monitoring_tools()
+    loop_thread = threading.Thread(target=run_slice, args=(limit, transaction))
+    loop_thread.start()
+    assert started.wait(BOUND)
+    assert not limit.look(limit.seconds)  # the first check only records which slice is running
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "_current_frames", let_the_loop_exit)
+        assert limit.look(limit.seconds)
+    assert monitoring_tools() == before
+
+
+@pytest.mark.real_time
+def test_a_late_probe_does_not_interrupt_the_next_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-85] One thread plays both the loop and the watchdog, so that their steps have a fixed order."""
+    limit = time_limit.TimeLimit(60.0)
+    set_events = sys.monitoring.set_events
+    finished: list[str] = []
+
+    def end_slow_slice() -> dict[int, FrameType]:
+        limit.leave()
+        limit.slice_ends()
+        return {}
+
+    def set_events_and_run_quick_slice(tool_id: int, events: int) -> None:
+        monkeypatch.setattr(sys.monitoring, "set_events", set_events)
+        set_events(tool_id, events)
+        run_slice(limit, lambda: finished.append("quick"))
+
+    def check_slow_slice() -> None:
+        limit.look(limit.seconds)  # the first check only records which slice is running
+        monkeypatch.setattr(sys.monitoring, "set_events", set_events_and_run_quick_slice)
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "_current_frames", end_slow_slice)
+            limit.look(limit.seconds)
+
+    run_slice(limit, check_slow_slice)
+    assert finished == ["quick"]
