@@ -468,11 +468,16 @@ def test_time_limit_excludes_disk_reads() -> None:
 
 
 def monitoring_tools() -> list[str | None]:
-    """Return the owner of each `sys.monitoring` tool id. A leaked id can slow down every function call."""
+    """Return the name registered for each of the six `sys.monitoring` tool ids, or None if the id is free.
+
+    The time limit registers an id in order to interrupt a transaction, and must free it afterwards.
+    Otherwise, its callback can keep running on every function call in the process.
+    """
     return [sys.monitoring.get_tool(tool_id) for tool_id in range(6)]
 
 
 def run_slice(limit: time_limit.TimeLimit, transaction: Callable[[], object]) -> None:
+    """Call `transaction` under `limit`, as the only work in one of the scheduler's time slices."""
     limit.start()
     limit.slice_begins()
     try:
@@ -534,7 +539,11 @@ def test_monitoring_is_disabled_if_the_loop_exits_during_a_check(monkeypatch: py
 
 @pytest.mark.real_time
 def test_a_late_probe_does_not_interrupt_the_next_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-85] One thread plays both the loop and the watchdog, so that their steps have a fixed order."""
+    """[ACTOR-85] A quick transaction is not blamed for the time that an earlier, slow one took.
+
+    A watchdog thread enables `sys.monitoring` when it sees a slow transaction, but the event loop may have
+    started the next one by then. The test forces that order by running both sides in a single thread.
+    """
     limit = time_limit.TimeLimit(60.0)
     set_events = sys.monitoring.set_events
     finished: list[str] = []
