@@ -122,8 +122,14 @@ class SnapshotLoader:
         self._loop.post(ChunkLoaded(load, data))
 
     def _read_verified(self, load: LoadChunk) -> bytes:
-        """Read a snapshot chunk. After the final chunk, raise ValueError if the checksum does not match."""
+        """Read a snapshot chunk.
+
+        Raises:
+            ValueError: The file is truncated, or this is the final chunk and the checksum does not match.
+        """
         data = self._files.read(load.snapshot, load.offset, load.size)
+        if len(data) < load.size:
+            raise ValueError(f"the file is truncated; expected {load.snapshot.size:,} bytes of data")
         size, checksum = self._sums.pop(load.to, (0, 0)) if load.offset else (0, 0)
         if size == load.offset:  # a resumed transfer cannot be verified here
             size += len(data)

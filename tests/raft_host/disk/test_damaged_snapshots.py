@@ -24,9 +24,17 @@ def flip_last_byte(file: Path) -> None:
     file.write_bytes(content)
 
 
+def remove_last_byte(file: Path) -> None:
+    file.write_bytes(file.read_bytes()[:-1])
+
+
+def make_empty(file: Path) -> None:
+    file.write_bytes(b"")
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("later", [0, 3], ids=["nothing applied since", "later commands"])
-@pytest.mark.parametrize("damage", [flip_last_byte, Path.unlink])
+@pytest.mark.parametrize("damage", [flip_last_byte, remove_last_byte, make_empty, Path.unlink])
 async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
     tmp_path: Path, damage: Callable[[Path], None], later: int, caplog: pytest.LogCaptureFixture
 ) -> None:
