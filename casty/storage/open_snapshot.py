@@ -16,6 +16,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from casty.base.disk import naming_file
 from casty.raft.types import Snapshot
 from casty.storage import snapshots
 from casty.storage.directory import PIECE_BYTES, Directory
@@ -73,7 +74,8 @@ class OpenSnapshot:
         """Read up to `size` bytes of the snapshot's data. Raise ValueError if the file is closed."""
         self._require_open()
         try:
-            return self._directory.disk.read_at(self._fd, self._data_offset + offset, size)
+            with naming_file(self.path):
+                return self._directory.disk.read_at(self._fd, self._data_offset + offset, size)
         finally:
             self._require_open()  # otherwise the descriptor may have been reused for another file
 

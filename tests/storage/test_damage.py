@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from casty.errors import StorageError, UnusableStorageError
 from casty.raft.types import HardState, Index, LogBase, StoreId
 from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
@@ -268,3 +269,16 @@ def test_snapshot_with_an_unsupported_format_is_not_reported_as_corrupt(
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
     assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 6.")
     assert f"{which} version wrote it" in text
+
+
+@pytest.mark.platforms("linux", reason="needs /proc/self/mem, whose first byte fails to read with EIO")
+@pytest.mark.parametrize("pattern", ["*.log", "*.open", "*.snap"])
+def test_read_error_names_the_file_and_is_not_treated_as_damage(tmp_path: Path, pattern: str) -> None:
+    """[STORE-7] An I/O error may be transient, so the node does not advise giving up its data."""
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS, compact(3))
+    file = min(path.glob(pattern))
+    file.unlink()
+    file.symlink_to("/proc/self/mem")
+    with pytest.raises(StorageError, match=file.name) as failed:
+        recovered_from(path)
+    assert not isinstance(failed.value, UnusableStorageError)
