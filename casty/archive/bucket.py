@@ -121,6 +121,9 @@ class Folder:
             while chunk := self._disk.read_at(fd, offset, _READ_BYTES):
                 offset += len(chunk)
                 yield chunk
+        except OSError as error:
+            error.filename = str(self._path / name)  # a read from a descriptor reports no name
+            raise
         finally:
             self._disk.close(fd)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -543,3 +544,26 @@ def test_a_time_is_not_ignored_for_a_backup_file(tmp_path: Path, capsys: pytest.
     (tmp_path / "file").touch()
     assert main(["restore", str(tmp_path / "file"), str(tmp_path / "new"), "--node-id", "n1", *until(0)]) == 64
     assert "need an archive" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("pattern", [chains.BACKUP, "log-*11", "log-*16"])
+def test_read_error_names_the_file_and_another_chain_can_be_selected(
+    pattern: str, history: History, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-128] EIO stops a restore without counting as damage, and `--chain` avoids the file."""
+    old = history.write_chain(2500, 2, [12])
+    (file,) = history.write_chain(10_500, 10, [15, 20]).glob(pattern)
+    read_at = Disk.read_at
+
+    def read_with_bad_sector(disk: Disk, fd: int, offset: int, size: int) -> bytes:
+        if os.path.samestat(os.fstat(fd), file.stat()):
+            raise OSError(errno.EIO, "Input/output error")
+        return read_at(disk, fd, offset, size)
+
+    monkeypatch.setattr(Disk, "read_at", read_with_bad_sector)
+    error = refusal(history, capsys)
+    assert f"{file}: Input/output error" in error
+    assert "--chain" in error
+    assert "damaged" not in error
+    assert restored(history, "--chain", old.name)[0] == history.items_at(12)
+    assert restored(history, "--chain", old.name, *until(7000))[0] == history.items_at(7)
