@@ -6,15 +6,13 @@ Each message explains how to fix the problem, because attempting the wrong fix c
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
 
+from casty.base.shell import shell_word
 from casty.errors import UnusableStorageError
 
-REMEDY: Final = (
-    "if a majority of the other members works, move this node's directory away, start it with an empty one, "
-    "and run `casty members replace`; if not, see `casty recover --help` and `casty restore --help`. "
-    "A single or embedded node must be restored from a backup"
-)
+
+class DamageError(UnusableStorageError):
+    """A data directory has corrupt or missing data (STORE-7). `FileStorage` adds the `remedy`."""
 
 
 class UnsupportedFormatError(Exception):
@@ -29,9 +27,35 @@ class UnsupportedFormatError(Exception):
         )
 
 
-def damaged(path: Path, what: str) -> UnusableStorageError:
-    """Return the error for a data directory with corrupt or missing data (STORE-7)."""
-    return UnusableStorageError(f"{path}: {what}; {REMEDY}")
+def damaged(path: Path, what: str) -> DamageError:
+    """Return the error for a file or data directory with corrupt or missing data."""
+    return DamageError(f"{path}: {what}")
+
+
+def remedy(directory: Path, node_id: str, snapshot: Path | None = None) -> str:
+    """Return advice on replacing a damaged data directory. None of its commands changes that directory.
+
+    Args:
+        directory: The damaged data directory.
+        node_id: The id of the node that it belongs to.
+        snapshot: The newest intact snapshot file in the directory, if one is known.
+    """
+    node = shell_word(node_id)
+    destination = f"{shell_word(f'{directory}.restored')} --node-id {node}"
+    lines = [
+        "If a majority of the cluster still works, start this node on an empty directory with "
+        f"`--node-id {node} --join-only`, and run `casty members replace {node} --seeds HOST:PORT`.",
+        "If this is a single or embedded node, or no member has an intact directory, "
+        "restore into a new directory and start the node on that:",
+        f"  from an archive: `casty restore ARCHIVE {destination} --take-over`",
+        f"  from a backup: `casty restore BACKUP {destination}`",
+    ]
+    if snapshot is not None:
+        lines.append(
+            "  from the node's own snapshot, which loses every write since that file was saved: "
+            f"`casty restore {shell_word(str(snapshot))} {destination}`"
+        )
+    return "\n".join(lines)
 
 
 def unsupported_format(path: Path, error: UnsupportedFormatError) -> UnusableStorageError:

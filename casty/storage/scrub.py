@@ -16,7 +16,6 @@ from casty.raft.types import Snapshot
 from casty.storage import snapshots
 from casty.storage.directory import Directory
 from casty.storage.records import scan
-from casty.storage.refusals import REMEDY
 from casty.storage.segments import closed_names
 
 logger = logger_of("casty.storage")
@@ -38,6 +37,7 @@ class Scrubber:
     def __init__(
         self,
         directory: Directory,
+        remedy: str,
         snapshot: Callable[[], Snapshot | None],
         report: Callable[[Snapshot, str], None],
         bytes_per_second: int,
@@ -50,6 +50,7 @@ class Scrubber:
         of the damage.
         """
         self._directory = directory
+        self._remedy = remedy
         self._snapshot = snapshot
         self._report = report
         self._rate = bytes_per_second
@@ -74,7 +75,7 @@ class Scrubber:
                 damage = self._read(name, self._segment)
                 if damage is not None and name not in self.damaged:
                     self.damaged[name] = f"{self._directory.path / name}: {damage}"
-                    logger.error("%s: %s; %s", self._directory.path / name, damage, REMEDY)
+                    logger.error("%s: %s\n%s", self._directory.path / name, damage, self._remedy)
             ref = self._snapshot()
             if ref is not None:
                 damage = self._read(snapshots.name_of(ref), partial(self._data, ref))

@@ -15,8 +15,7 @@ from casty.base.disk import Disk
 from casty.errors import UnusableStorageError
 from casty.raft.types import Recovered, Write
 from casty.storage.files import FileStorage
-from casty.storage.refusals import REMEDY
-from tests.storage.histories import append, commands
+from tests.storage.histories import ME, append, commands
 from tests.storage.stores import file_store
 
 FIRST = "0000000001.open"
@@ -61,13 +60,13 @@ def load_error(path: Path) -> str:
         with pytest.raises(UnusableStorageError) as refused:
             recovered_from(path)
     assert contents_of(path) == before
-    text = str(refused.value)
+    text, _, remedy = str(refused.value).partition("\n")
     assert text.startswith(str(path))
     assert not text.endswith(".")
     why = text.removeprefix(str(path)).lstrip(f": {os.sep}")
     is_damage = any(word in why for word in ("corrupt", "missing", "segment"))
-    assert why.endswith(REMEDY) is is_damage
-    return why.removesuffix(f"; {REMEDY}")
+    assert (f"casty members replace {ME} " in remedy) is is_damage
+    return why
 
 
 def output_of(command_line: Sequence[str]) -> list[str]:

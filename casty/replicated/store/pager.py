@@ -34,7 +34,6 @@ from casty.replicated.store.sorted_file import SortedFile, Source, cache_bytes_f
 from casty.replicated.store.state_machine import FlushProgress, Store, StoreTooLargeError, Writes, head_of
 from casty.storage.files import FileStorage
 from casty.storage.open_snapshot import IndexFile, OpenSnapshot
-from casty.storage.refusals import REMEDY
 
 logger = logger_of(__name__)
 
@@ -260,7 +259,7 @@ class Pager:
             return self._open(file)
         except ValueError as error:
             self._storage.distrust_index(snapshot)
-            raise ValueError(f"{file.path}: {error}; {REMEDY}") from error
+            raise ValueError(f"{file.path}: {error}\n{self._storage.remedy}") from error
 
     def _open(self, file: OpenSnapshot) -> Callable[[], None]:
         """Load a small state into memory, or index a large one. Errors are fatal to the node."""
@@ -303,7 +302,7 @@ class Pager:
 
     def _fail(self, storage: FileStorage, file: OpenSnapshot, what: str) -> NoReturn:
         """Fail the node and only then raise, because user code may catch the error (ACTOR-105)."""
-        error = StorageError(f"{file.path}: {what}; {REMEDY}")
+        error = StorageError(f"{file.path}: {what}\n{storage.remedy}")
         storage.distrust_index(file.snapshot)
         try:
             running = asyncio.get_running_loop()

@@ -14,7 +14,6 @@ from unittest.mock import patch
 from casty import Client
 from casty.replicated.leader import sessions
 from casty.replicated.store import blocks, pager, rank_set, sorted_file
-from casty.storage.refusals import REMEDY
 from casty.testing.recorder import wrap
 from casty.testing.sim.files import File
 from casty.testing.sim.process import Host, Process
@@ -283,7 +282,8 @@ def bad_block(world: World) -> None:
             world.try_on(host, Node.probe)
             world.try_on(host, _take_snapshot)  # which reads every block
         error = world.failures[0]
-        if REMEDY not in error or not any(name in error for name in names):
+        remedy = f"casty members replace {world.name_of(host)} "
+        if remedy not in error or not any(name in error for name in names):
             world.fail("the error names the damaged file and the remedy", error)
         world.take_down([host])
         world.retry_on("the other members carry on", others[-1], read)
