@@ -94,7 +94,8 @@ def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chai
         elif complete:
             # A chain grows until its successor's backup is stored, so the newest is not always the longest.
             last = max(reversed(complete), key=lambda span: span.last_index)
-            if last.problem is not None or complete[-1].problem is not None:
+            is_end_unknown = any(span.may_outrun(complete) for span in complete)
+            if is_end_unknown or last.problem is not None or complete[-1].problem is not None:
                 kept += [span.chain for span in complete]  # an older one may be the last that can be restored
             elif listing.is_outlived(timeline) or not _is_continued(listing, complete, usable):
                 kept.append(last.chain)

@@ -229,6 +229,55 @@ def test_a_bad_segment_stops_only_the_restores_that_need_it(
     assert f"{file.name}: {harm}" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("harm", ["flipped", "zeroed", "truncated", "emptied"])
+@pytest.mark.parametrize(
+    ("old_ends", "new_ends", "damaged", "readable"),
+    [
+        ([8, 20], [], "old", 10),
+        ([8, 20], [15], "old", 15),
+        ([12, 20], [12, 13], "old", 13),
+        ([12, 13], [12, 20], "new", 13),
+        ([12, 15], [12, 20], "new", 15),
+        ([12, 15], [12, 20], "unfinished", 15),
+        ([8, 12], [12, 20], "old", 20),
+        ([12, 15, 18, 20], [12], "unfinished", 20),
+    ],
+)
+def test_chain_with_a_damaged_end_has_an_unknown_length(
+    old_ends: list[int],
+    new_ends: list[int],
+    damaged: str,
+    readable: int,
+    harm: str,
+    history: History,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """[ACTOR-128] With one of two overlapping chains damaged, a restore is complete or says how to proceed."""
+    old = history.write_chain(2500, 2, old_ends)
+    new = history.write_chain(10_500, 10, new_ends)
+    if damaged == "unfinished":
+        (new / chains.BACKUP).unlink()
+    file = max((old if damaged == "old" else new).glob("log-*"))
+    if harm == "flipped":
+        flip_a_bit(file)
+    else:
+        data = file.read_bytes()
+        file.write_bytes({"zeroed": bytes(len(data)), "truncated": data[:-20], "emptied": b""}[harm])
+
+    if readable == 20:
+        assert restored(history)[0] == history.items_at(20)
+        assert f"has damage: {file.parent.name}" in capsys.readouterr().out
+        return
+    error = refusal(history, capsys)
+    assert f"--until-index {readable} " in error
+    assert "to (unknown)" in error
+    assert restored(history, "--until-index", str(readable))[0] == history.items_at(readable)
+    for options in (["--until-index", "19"], until(19_000)):
+        assert "cannot reach" in refusal(history, capsys, *options)
+    assert main(["backup", "verify", str(history.archive)]) == 78
+    assert "1 of 2 chains cannot be restored" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("harm", ["missing", "damaged"])
 def test_an_older_chain_does_not_silently_replace_a_bad_backup(
     harm: str, history: History, capsys: pytest.CaptureFixture[str]

@@ -19,7 +19,7 @@ from casty.archive.expiry import Expiry
 from casty.archive.records import OwnerRecords
 from casty.archive.timelines import History, OwnerId, RestorePoint
 from casty.cluster.system import parts_of
-from casty.raft.types import Index
+from casty.raft.types import Entry, EntryKind, Index, Term
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.archive.notes import URL, complete_chains, setup_notes, write
@@ -113,6 +113,7 @@ async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain
         ("old owner still running", 1),
         ("successor without a chain", 1),
         ("last chain damaged", 3),
+        ("end of an overlapping chain damaged", 3),
         ("conflict", 3),
     ],
 )
@@ -135,6 +136,9 @@ async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
         owners.take_over(None)
     elif case == "last chain damaged":
         owners.bucket.objects[f"{earlier[-1].name}/{chains.BACKUP}"] = b"damaged"
+    elif case == "end of an overlapping chain damaged":
+        owners.bucket.objects[chains.segment_name(earlier[1].name, end + 1)] = b""
+        chains.write_segment(owners.bucket, earlier[2].name, end + 1, [Entry(Term(1), EntryKind.COMMAND, b"")])
     elif case == "conflict":
         owners.records.mark_conflict(timeline, owners.owner)
     own = owners.add_chains(3)
