@@ -114,7 +114,8 @@ class Ownership:
             raise self._refusal(
                 "this data directory is a copy of the one that writes to the archive, or was moved to another "
                 "disk (if a take-over has helped only until the next restart, inode numbers are unstable here: "
-                "cut the id below at its first dash to turn the check off)"
+                "cut the id below at its first dash to turn the check off)",
+                self._restore_advice(None),
             )
 
     async def require_continuity(self, listing: Listing, verdicts: Verdicts, term: Term) -> None:
@@ -142,9 +143,9 @@ class Ownership:
             await self._host.read_index()
             if self._raft.term != term:  # an unexpected chain may be that of another leader of this cluster
                 raise NotExecutedError("the leader has changed")
-            await self._report_conflict(listing)
+            await self._report_conflict(listing, max(verdicts))
         if continuity.is_stopped_by_conflict(listing, cluster, verdicts):
-            raise self._refusal(_CONFLICT)
+            raise self._refusal(_CONFLICT, self._restore_advice(max(verdicts)) if verdicts else "")
 
     async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
         """Raise NotOwnerError because the archived log of `chain` differs from this leader's log.
@@ -154,7 +155,7 @@ class Ownership:
         writing.
         """
         if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
-            await self._report_conflict(listing)
+            await self._report_conflict(listing, chain)
 
     def on_chain_begun(self, chain: Chain) -> None:
         """Remember that this member began a backup chain, so that it is not mistaken for a cloned cluster's."""
@@ -172,17 +173,17 @@ class Ownership:
         self._lineage = lineage
         return lineage
 
-    async def _report_conflict(self, listing: Listing) -> NoReturn:
+    async def _report_conflict(self, listing: Listing, chain: Chain) -> NoReturn:
         """Record in the archive that a copy of this cluster has also written to it, and raise NotOwnerError.
 
         A member cannot tell which of the two is production, so an operator must decide. If the record cannot be
-        stored, every later call of `verify` tries again first.
+        stored, every later call of `verify` tries again first. `chain` holds the other history.
         """
         if not listing.has_conflict(listing.current):
             self._unrecorded_conflict = listing.current
         with contextlib.suppress(OSError):
             await self._record_conflict()
-        raise self._refusal(_CONFLICT)
+        raise self._refusal(_CONFLICT, self._restore_advice(chain))
 
     async def _record_conflict(self) -> None:
         timeline = self._unrecorded_conflict
@@ -203,14 +204,33 @@ class Ownership:
             f"{cause}; this cluster is archived, but restores need --chain and nothing expires"
         )
 
-    def _refusal(self, problem: str) -> NotOwnerError:
-        return NotOwnerError(self._with_advice(problem))
+    def _refusal(self, problem: str, restore_advice: str = "") -> NotOwnerError:
+        return NotOwnerError(self._with_advice(problem, restore_advice))
 
-    def _with_advice(self, problem: str) -> str:
+    def _restore_advice(self, chain: Chain | None) -> str:
+        """Return advice for a cluster that looks like a copy because it has gone back to older data.
+
+        `chain` is the chain to restore, which a restore must name once the archive has a conflict.
+        """
+        directory = shell_word(str(self._node.options.directory or "DIRECTORY"))
+        command = f"casty restore {shell_word(self._url)} {directory} --node-id {self._raft.me.node_id}"
+        if chain is not None:
+            command += f" --chain {chain.name[-8:]}"
+        return (
+            "If this is production and it has lost writes, as after a disk was reverted, restore them first, "
+            "because restores after a take-over would lack them too: stop every member, move their data "
+            f"directories aside, and on this one run `{command} --take-over`. "
+            "That leaves out the writes made since the loss. Before you run it, check with `casty backup list` "
+            "that no other chain reaches further. "
+        )
+
+    def _with_advice(self, problem: str, restore_advice: str = "") -> str:
+        condition = "this is production and it has lost nothing" if restore_advice else "this is production"
         # A staging copy sees the same error as production, so the warning must come before the command.
         return (
             f"{problem}. If this is a test, a staging copy or a cluster that was replaced on purpose, do not "
             "take the archive over, because that stops production's backups: remove the `archive` option here. "
-            "Only if this is production, stop any other cluster that uses the archive, and run: "
+            f"{restore_advice}"
+            f"Only if {condition}, stop any other cluster that uses the archive, and run: "
             f"casty backup take-over {shell_word(self._url)} {self.member}"
         )

@@ -7,6 +7,8 @@ the diverged histories that Casty 0.5 left in archives.
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -20,11 +22,13 @@ from casty.archive.records import OwnerRecords
 from casty.archive.timelines import Listing, OwnerId, RestorePoint
 from casty.base import platform
 from casty.base.disk import Disk
+from casty.cli.main import main
 from casty.raft.types import Entry, EntryKind, Index, Term
 from casty.testing import Cluster
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.archive.notes import (
     URL,
+    Notes,
     compact,
     complete_chains,
     contents,
@@ -369,3 +373,46 @@ def test_two_members_can_report_the_same_conflict() -> None:
     for _ in range(2):
         OwnerRecords(bucket).mark_conflict(timeline, OTHER)
         assert listing_of(bucket).is_ambiguous(timeline)
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+@pytest.mark.platforms("linux", "darwin", reason="splits the advice as a POSIX shell does")
+@pytest.mark.parametrize("case", ["copied files", "reverted volume", "no start marker", "damaged end"])
+def test_node_that_has_lost_writes_gets_them_back_by_following_the_advice(
+    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-126] A node with older data than its archive advises a restore, even if the chain is damaged."""
+    if case != "copied files":
+        monkeypatch.setattr(Disk, "inode", lambda disk, path: 1)
+    data = tmp_path / "the data"
+    archive = tmp_path / "the archive"
+    archive.mkdir()
+
+    async def run(note: str) -> tuple[object, str]:
+        async with casty.embedded(data, setup_notes, archive=archive) as system:
+            count = await system.ref("notes/a", Notes).ask(note)
+        return count, status_of(system).error or ""
+
+    asyncio.run(run("shared"))
+    shutil.copytree(data, tmp_path / "older")
+    asyncio.run(run("lost 1"))
+    asyncio.run(run("lost 2"))
+    data.rename(tmp_path / "lost")
+    (tmp_path / "older").rename(data)
+    last_segment = max(archive.glob("*/log-*"))
+    intact = last_segment.read_bytes()
+    if case == "no start marker":
+        last_segment.with_name(chains.START_MARKER).unlink()
+    elif case == "damaged end":
+        last_segment.write_bytes(b"")
+
+    _, error = asyncio.run(run("after the loss"))
+
+    advice = re.search(r"do not take the archive over.*`casty (restore .*?)`.*casty backup take-over", error)
+    assert advice is not None, error
+    last_segment.write_bytes(intact)
+    data.rename(tmp_path / "aside")
+    assert main(shlex.split(advice[1])) == 0
+    assert asyncio.run(run("restored")) == (4, "")
+    assert b"lost 2" in contents(Folder(archive))
