@@ -1,12 +1,13 @@
-"""Background scrubbing: slowly rereads the storage files to detect corruption early.
+"""Background scrubbing: slowly rereads the storage files to detect corrupt or missing data early.
 
-Otherwise, corruption would only surface as a failed restart, when other replicas might be damaged too.
+Otherwise, damage would only surface as a failed restart, when other replicas might be damaged too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from pathlib import PurePath
 from typing import Final
 from zlib import crc32
 
@@ -16,7 +17,7 @@ from casty.raft.types import Snapshot
 from casty.storage import snapshots
 from casty.storage.directory import Directory
 from casty.storage.records import scan
-from casty.storage.segments import closed_names
+from casty.storage.refusals import UnsupportedFormatError
 
 logger = logger_of("casty.storage")
 
@@ -26,11 +27,16 @@ PAUSE_SECONDS: Final = 3600.0
 SCALE_BYTES = 1 << 30
 """Above this snapshot size, the rate grows in proportion, so that a pass takes no longer."""
 
+_SAVE_THE_STATE: Final = (
+    "The node cannot restart from this log. If it is the only member, save its state before you stop it: run "
+    "`casty backup create BACKUP --seeds HOST:PORT`, or call `await system.create_snapshot()` in the program."
+)
+
 
 class Scrubber:
-    """Periodically verifies the closed segments and the snapshot, reading at `bytes_per_second`.
+    """Periodically verifies the log's segments and the snapshot, reading at `bytes_per_second`.
 
-    Each corrupt segment is logged once as an error. A corrupt snapshot is reported so that it can be replaced.
+    Each damaged segment is logged once as an error. A damaged snapshot is reported so that it can be replaced.
     The scrubber never modifies files or stops the server.
     """
 
@@ -38,6 +44,7 @@ class Scrubber:
         self,
         directory: Directory,
         remedy: str,
+        segments: Callable[[], Mapping[str, int]],
         snapshot: Callable[[], Snapshot | None],
         report: Callable[[Snapshot, str], None],
         bytes_per_second: int,
@@ -46,19 +53,34 @@ class Scrubber:
     ) -> None:
         """Set up background verification of the files in `directory`.
 
-        If a snapshot is corrupt, the scrubber's thread calls `report` with that snapshot and a description
-        of the damage.
+        Args:
+            directory: The data directory.
+            remedy: Advice on replacing the directory, which is logged if a segment is damaged.
+            segments: Returns the segment files that must exist, with the offset that their records must reach.
+            snapshot: Returns the current snapshot, if there is one.
+            report: Called in the scrubber's thread with a damaged snapshot and a description of the damage.
+            bytes_per_second: The rate at which to read.
+            pause_seconds: The delay before each pass.
         """
         self._directory = directory
         self._remedy = remedy
+        self._segments = segments
         self._snapshot = snapshot
         self._report = report
         self._rate = bytes_per_second
         self._pause = pause_seconds
         self._ended = platform.current().event()
-        self.damaged: dict[str, str] = {}
-        """Descriptions of corrupt segments by file name. `FileStorage` drops those that it deletes."""
+        self._damaged: dict[str, str] = {}
+        """Descriptions of damaged segments by file name, without the suffix that changes when one is closed."""
         self._thread = platform.current().thread(self._run, "casty-scrubber")
+
+    @property
+    def damage(self) -> str | None:
+        """A description of the damage in the oldest affected segment that the log still needs, or None."""
+        for name in self._segments():
+            if description := self._damaged.get(PurePath(name).stem):
+                return description
+        return None
 
     def start(self) -> None:
         self._thread.start()
@@ -71,35 +93,55 @@ class Scrubber:
 
     def _run(self) -> None:
         while not self._ended.wait(self._pause):
-            for name in closed_names(self._directory.names()):
-                damage = self._read(name, self._segment)
-                if damage is not None and name not in self.damaged:
-                    self.damaged[name] = f"{self._directory.path / name}: {damage}"
-                    logger.error("%s: %s\n%s", self._directory.path / name, damage, self._remedy)
+            for name, end in self._segments().items():
+                damage = self._read(name, partial(self._segment, end))
+                # The storage may have renamed or deleted the file while it was being read.
+                if damage is not None and name in self._segments():
+                    self._report_segment(name, damage)
             ref = self._snapshot()
             if ref is not None:
                 damage = self._read(snapshots.name_of(ref), partial(self._data, ref))
-                if damage is not None:
+                if damage is not None and ref == self._snapshot():
                     self._report(ref, damage)
+
+    def _report_segment(self, name: str, damage: str) -> None:
+        path = self._directory.path / name
+        if path.stem not in self._damaged:
+            self._damaged[path.stem] = f"{path}: {damage}"
+            logger.error("%s: %s\n%s\n%s", path, damage, _SAVE_THE_STATE, self._remedy)
 
     def _read(self, name: str, verify: Callable[[str], str | None]) -> str | None:
         try:
             return None if self._ended.is_set() else verify(name)
         except FileNotFoundError:
-            return None
+            return "the file is missing"
         except OSError as error:
             return f"cannot be read: {error}"
 
-    def _segment(self, name: str) -> str | None:
-        found = scan(b"".join(self._pieces(name)))
-        if self._ended.is_set() or found.damage is None:
+    def _segment(self, end: int, name: str) -> str | None:
+        """Describe the damage in a segment whose records should reach offset `end`, or return None."""
+        data = b"".join(self._pieces(name))
+        if self._ended.is_set():
             return None
-        return f"corrupt at offset {found.damage.offset}: {found.damage.text}"
+        if name.endswith(".open"):
+            data = data[:end]  # a later record may be half written
+        found = scan(data)
+        if found.damage is not None:
+            return f"corrupt at offset {found.damage.offset}: {found.damage.text}"
+        if found.chain.offset < end:
+            return f"data is missing: the records end at offset {found.chain.offset}; expected {end}"
+        return None
 
     def _data(self, ref: Snapshot, name: str) -> str | None:
         size = checksum = 0
         for number, piece in enumerate(self._pieces(name)):
-            data = piece if number else piece[snapshots.data_offset(piece) :]
+            data = piece
+            if number == 0:
+                try:
+                    _, start = snapshots.parse_header(piece)
+                except (ValueError, UnsupportedFormatError) as error:
+                    return f"corrupt: {error}"
+                data = piece[start:]
             size += len(data)
             checksum = crc32(data, checksum)
         if self._ended.is_set() or (size, checksum) == (ref.size, ref.checksum):

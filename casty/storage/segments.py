@@ -7,7 +7,7 @@ successor exists. If the newest segment in a directory is closed, a segment has 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from operator import attrgetter
 from threading import Lock
@@ -113,7 +113,8 @@ class Segment:
         """Open a segment file that is `size` bytes long. New records are written at `chain.offset`."""
         self.number = number
         self.chain = chain
-        self._path = directory.path / open_name(number)
+        self.name = open_name(number)
+        self._path = directory.path / self.name
         self._disk = directory.disk
         self._fd = self._disk.open(self._path)
         # Some file systems report a link count of 0 for every file, which makes deletion undetectable.
@@ -155,19 +156,29 @@ class SegmentedLog:
         owner: Owner,
         sizes: Sizes,
         segment: Segment,
-        oldest: int,
+        closed_ends: Mapping[int, int],
         entry_index: EntryIndex,
         segment_format: int = FORMAT,
     ) -> None:
+        """Continue a log in `segment`. `closed_ends` has the end offset of each older segment, by number."""
         self._format = segment_format
         self._directory = directory
         self._owner = owner
         self._sizes = sizes
         self._segment = segment
-        self._oldest = oldest
+        self._oldest = min(closed_ends, default=segment.number)
+        self._ends = {closed_name(number): end for number, end in closed_ends.items()}
+        self._ends[segment.name] = segment.chain.offset
         self._entry_index = entry_index
         self._ends_after = Index(0)
         """If nonzero, rotate the segment as soon as a snapshot covers this index."""
+
+    def durable_ends(self) -> dict[str, int]:
+        """Return the name of each file that the log needs, and the offset at which its synced records end.
+
+        Thread-safe. A file is dropped from the result before it is renamed or deleted.
+        """
+        return self._ends.copy()
 
     def end_segment(self, index: Index) -> None:
         """Schedule a switch to a new segment file. Thread-safe.
@@ -200,6 +211,7 @@ class SegmentedLog:
             chain = segment.chain
             start = chain.offset, chain.checksum, chain.salt
             segment.append(payload)
+        self._ends[segment.name] = chain.offset
         for change in changes:
             if change.first_index is not None:
                 self._entry_index.record(change.first_index, segment.number, start, chain.offset)
@@ -253,6 +265,8 @@ class SegmentedLog:
         self._entry_index.discard(metadata.first_index)
         names = [closed_name(number) for number in range(self._oldest, needed)]
         self._oldest = needed
+        for name in names:
+            del self._ends[name]
         return names
 
     def close(self) -> None:
@@ -264,7 +278,9 @@ class SegmentedLog:
         self._segment = begin_segment(self._directory, self._sizes, header)
         self._format = FORMAT
         full.close()
-        self._directory.rename(open_name(full.number), closed_name(full.number))
+        end = self._ends.pop(full.name)
+        self._directory.rename(full.name, closed_name(full.number))
+        self._ends[closed_name(full.number)] = end
 
 
 def begin_segment(directory: Directory, sizes: Sizes, header: SegmentHeader) -> Segment:
@@ -298,8 +314,3 @@ def open_name(number: int) -> str:
 
 def closed_name(number: int) -> str:
     return f"{number:010}.log"
-
-
-def closed_names(names: Sequence[str]) -> list[str]:
-    """Return the file names that belong to closed segments, oldest first."""
-    return sorted(name for name in names if name.endswith(".log") and name[:-4].isdecimal())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import Queue
 
@@ -13,7 +13,7 @@ import pytest
 from casty.base.disk import Disk, Sizes
 from casty.raft.types import Snapshot
 from casty.storage.files import FileStorage
-from casty.storage.segments import closed_names
+from casty.storage.records import scan
 from tests.storage.histories import ME, append, commands, compact
 
 FAST = 1 << 40
@@ -65,7 +65,7 @@ def test_a_damaged_segment_is_named_with_its_file_and_offset(
     working.
     """
     path = tmp_path / "store"
-    damaged = path / closed_names([file.name for file in path.iterdir()])[1]
+    damaged = sorted(path.glob("*.log"))[1]
     flip(damaged, 1500)
     store.scrub(FAST, unexpected, pause_seconds=0.001)
     assert errors.wait(20)
@@ -73,6 +73,47 @@ def test_a_damaged_segment_is_named_with_its_file_and_offset(
     assert store.damage is not None
     assert store.damage.startswith(f"{damaged}: corrupt at offset ")
     store.write([append(16, *commands(1))])
+
+
+def make_empty(file: Path) -> None:
+    file.write_bytes(b"")
+
+
+def zero_last_record(file: Path) -> None:
+    content = file.read_bytes()
+    offset = scan(content).records[-1].offset
+    file.write_bytes(content[:offset].ljust(len(content), b"\0"))
+
+
+def damage_header(file: Path) -> None:
+    flip(file, 20)
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "*.open"])
+@pytest.mark.parametrize("lose", [Path.unlink, make_empty, zero_last_record])
+def test_data_missing_from_a_segment_is_reported_until_the_segment_is_obsolete(
+    store: FileStorage, tmp_path: Path, errors: threading.Event, pattern: str, lose: Callable[[Path], None]
+) -> None:
+    """[STORE-17] What remains of the file is valid, so only a comparison with the log reveals the loss."""
+    file = min((tmp_path / "store").glob(pattern))
+    lose(file)
+    store.scrub(FAST, unexpected, pause_seconds=0.001)
+    assert errors.wait(20)
+    assert f"{file}: " in str(store.damage) and "is missing" in str(store.damage)
+    if file.suffix == ".log":
+        store.write([compact(15)])
+        assert store.damage is None
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, make_empty, damage_header])
+def test_snapshot_without_a_valid_header_is_reported(
+    store: FileStorage, tmp_path: Path, lose: Callable[[Path], None]
+) -> None:
+    """[STORE-17] [STORE-28]"""
+    lose(next((tmp_path / "store").glob("*.snap")))
+    reported = threading.Event()
+    store.scrub(FAST, lambda snapshot, why: reported.set(), pause_seconds=0.001)
+    assert reported.wait(20)
 
 
 def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> None:
