@@ -91,6 +91,10 @@ class Configuration(NamedTuple):
         """Return whether `server` counts toward a quorum."""
         return server in self.voters or server in self.outgoing
 
+    def is_only_voter(self, server: ServerId) -> bool:
+        """Return whether `server` is the only one that counts toward a quorum."""
+        return {*self.voters, *self.outgoing} == {server}
+
 
 class EntryKind(StrEnum):
     """The type of a Raft log entry. Only command entries are passed to the application."""

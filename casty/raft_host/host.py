@@ -148,6 +148,8 @@ class RaftHost:
         """Futures of the in-flight `request` and `read_index` calls."""
         self._known_peers: tuple[PeerRevision, ...] = ()
         """Peer storage revisions loaded by `open`, kept until `start` needs them."""
+        self._was_only_voter = False
+        """Whether this member was its cluster's only voter when Raft stopped."""
         self._log = LimitedLogger(logger, node.log_limiter)
         self._formation_timer = Timer(self._warn_unless_formed)
         mesh.handle(dict.fromkeys(_RAFT_FRAMES, self._on_message))
@@ -240,6 +242,9 @@ class RaftHost:
         `outcome` is the exception for in-flight proposals, and `error` is the exception for all other
         calls.
         """
+        raft = self.raft
+        if raft is not None and raft.configuration is not None:
+            self._was_only_voter = raft.configuration.is_only_voter(raft.me)
         self._formation_timer.cancel()
         self.loop.end()
         self.cluster.end()
@@ -253,7 +258,7 @@ class RaftHost:
         """Finish the queued writes and close the storage."""
         self.stale_data.save_revisions()  # includes reports that came since the last write
         self.poison_detector.close()
-        await self.log_storage.close()
+        await self.log_storage.close(write_marker=self._was_only_voter)
 
     # ---------------------------------------------------------------------------------- events and effects
 

@@ -14,6 +14,11 @@ from casty.errors import UnusableStorageError
 class DamageError(UnusableStorageError):
     """A data directory has corrupt or missing data (STORE-7). `FileStorage` adds the `remedy`."""
 
+    def __init__(self, message: str, last_resort: str | None = None) -> None:
+        super().__init__(message)
+        self.last_resort = last_resort
+        """How to start from the data that remains, if that is possible."""
+
 
 class UnsupportedFormatError(Exception):
     """A file header is intact, but has a format version that this release cannot read."""

@@ -163,7 +163,7 @@ class SegmentedLog:
         """Continue a log in `segment`. `closed_ends` has the end offset of each older segment, by number."""
         self._format = segment_format
         self._directory = directory
-        self._owner = owner
+        self.owner = owner
         self._sizes = sizes
         self._segment = segment
         self._oldest = min(closed_ends, default=segment.number)
@@ -274,7 +274,7 @@ class SegmentedLog:
 
     def _roll(self, metadata: Metadata) -> None:
         full = self._segment
-        header = segment_header(self._owner, full.number + 1, full.chain.checksum, metadata)
+        header = segment_header(self.owner, full.number + 1, full.chain.checksum, metadata)
         self._segment = begin_segment(self._directory, self._sizes, header)
         self._format = FORMAT
         full.close()

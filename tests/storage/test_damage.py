@@ -7,11 +7,17 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
+import shutil
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
 import pytest
 
+import casty
+from casty.base.disk import Sizes
+from casty.cli.main import main
 from casty.errors import StorageError, UnusableStorageError
 from casty.raft.types import HardState, Index, LogBase, StoreId
 from casty.storage.files import FileStorage
@@ -28,6 +34,7 @@ from tests.storage.directories import (
     store_with,
 )
 from tests.storage.histories import ME, append, command, commands, compact, hard_state
+from tests.support import run
 
 
 @pytest.mark.parametrize("name", ["0000000002.log", "0000000003.open"])
@@ -282,3 +289,171 @@ def test_read_error_names_the_file_and_is_not_treated_as_damage(tmp_path: Path, 
     with pytest.raises(StorageError, match=file.name) as failed:
         recovered_from(path)
     assert not isinstance(failed.value, UnusableStorageError)
+
+
+# Faults in the directory of an embedded node, as in "Redundancy does not imply fault tolerance" (FAST 2017)
+
+MARKER = "last-shutdown"
+WRITES_IN_SNAPSHOT = 20
+WRITES = 40
+
+
+class Journal(casty.ReplicatedActor[bytes]):
+    """Stores each nonempty message, and replies with the number that it can read back."""
+
+    def __init__(self) -> None:
+        self.entries: list[bytes] = []
+
+    async def receive(self, msg: bytes, ctx: casty.ReplicatedContext[bytes]) -> None:
+        if msg:
+            self.entries.append(msg)
+        ctx.reply(len(self.entries))
+
+
+def run_node(directory: Path, writes: int = 0, *, take_snapshot: bool = False) -> int:
+    """Start an embedded node, make some writes and shut it down. Return how many writes it has in total."""
+
+    def setup(system: casty.DistributedActorSystem) -> None:
+        system.replicate("journal", Journal)
+
+    async def session() -> int:
+        async with casty.embedded(directory, setup) as system:
+            journal = system.ref("journal/a", Journal)
+            for _ in range(writes):
+                await journal.ask(b"entry" * 10)
+            if take_snapshot:
+                await system.create_snapshot()
+            return int(await journal.ask(b""))
+
+    return run(session())
+
+
+@pytest.fixture(scope="module")
+def stopped_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Provide a folder with a node's directory, `data`, and copies of it at earlier times, `stale-N`."""
+    folder = tmp_path_factory.mktemp("stopped")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(32 << 10, 1024))
+        patch.setattr("casty.replicated.store.pager.FLUSH_SHARE", 0)  # gives the snapshot an index
+        run_node(folder / "data", 1, take_snapshot=True)
+        shutil.copytree(folder / "data", folder / "stale-1")
+        run_node(folder / "data", WRITES_IN_SNAPSHOT - 1, take_snapshot=True)
+        patch.setattr("casty.replicated.store.pager.FLUSH_SHARE", 1)
+        run_node(folder / "data", WRITES - WRITES_IN_SNAPSHOT - 1)
+        shutil.copytree(folder / "data", folder / "stale-2")
+        run_node(folder / "data", 1)
+    return folder
+
+
+def used_bytes(file: Path) -> int:
+    """Return a file's size without the zeros that are preallocated at its end."""
+    return len(file.read_bytes().rstrip(b"\0"))
+
+
+def flip_bit(file: Path) -> None:
+    content = bytearray(file.read_bytes())
+    content[used_bytes(file) // 2] ^= 1
+    file.write_bytes(content)
+
+
+def zero_last_block(file: Path) -> None:
+    content = file.read_bytes()
+    start = max(0, used_bytes(file) - 4096) // 512 * 512
+    file.write_bytes(content[:start].ljust(len(content), b"\0"))
+
+
+def truncate(file: Path) -> None:
+    file.write_bytes(file.read_bytes()[: used_bytes(file) // 2])
+
+
+def make_empty(file: Path) -> None:
+    file.write_bytes(b"")
+
+
+def make_stale(file: Path) -> None:
+    """Give a file the content of its latest different version. For a snapshot, that is the previous one."""
+    pattern = f"*{file.suffix}" if ".snap" in file.suffixes else f"{file.stem}*"
+    for copy in sorted(file.parents[1].glob(f"stale-*/{pattern}"), reverse=True):
+        if copy.read_bytes() != file.read_bytes():
+            shutil.copy(copy, file)
+            return
+    assert file.name in ("lock", "running", "checked"), "every other file changes between two runs"
+
+
+def restore_snapshot_as_advised(error: str) -> Path:
+    """Run the command that an error gives for the node's own snapshot, and return the new directory."""
+    (command,) = re.findall(r"`casty (restore [^`]+\.snap[^`]+)`", error)
+    arguments = shlex.split(command)
+    assert main(arguments) == 0
+    return Path(arguments[2])
+
+
+def accept_loss_as_advised(error: str) -> None:
+    (file,) = re.findall(r"To accept the loss .*, delete (.+)", error)
+    Path(file).unlink()
+
+
+def refusal_of(directory: Path) -> str:
+    """Return the error with which an embedded node refuses a directory, and assert that no file changed."""
+    before = contents_of(directory)
+    with pytest.raises(UnusableStorageError) as refused:
+        run_node(directory)
+    assert contents_of(directory) == before
+    return str(refused.value)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", [flip_bit, zero_last_block, truncate, make_empty, Path.unlink, make_stale])
+@pytest.mark.parametrize(
+    "pattern", ["*.open", "*.log", "*.snap", "*.idx", MARKER, "lock", "running", "checked"]
+)
+def test_stopped_node_has_all_its_data_or_refuses_with_advice_that_works(
+    stopped_node: Path, tmp_path: Path, pattern: str, fault: Callable[[Path], None]
+) -> None:
+    """[STORE-7] [STORE-33] Only a fault in the log or the snapshot stops the node, and none loses a write."""
+    directory = shutil.copytree(stopped_node, tmp_path / "needs quoting") / "data"
+    fault(min(directory.glob(pattern)))
+    if pattern not in ("*.open", "*.log", "*.snap"):
+        assert run_node(directory) == WRITES
+        return
+    if (pattern, fault) == ("*.snap", flip_bit):
+        # STORE-31: the first start finds the damage only when it reads the block.
+        with pytest.raises(StorageError, match=r"\n  from a backup: "):
+            run_node(directory)
+    error = refusal_of(directory)
+    assert "casty restore BACKUP" in error
+    if pattern == "*.snap":
+        assert "own snapshot" not in error
+    else:
+        assert run_node(restore_snapshot_as_advised(error)) == WRITES_IN_SNAPSHOT
+    if "accept the loss" in error:
+        accept_loss_as_advised(error)
+        assert WRITES_IN_SNAPSHOT <= run_node(directory) < WRITES
+
+
+def test_node_whose_only_segment_was_deleted_starts_empty_only_on_request(tmp_path: Path) -> None:
+    """[STORE-33] A restore that fails does not count as such a request."""
+    directory = tmp_path / "data"
+    run_node(directory, writes=3)
+    (directory / FIRST).unlink()
+    (tmp_path / "empty archive").mkdir()
+    assert main(["restore", str(tmp_path / "empty archive"), str(directory), "--node-id", "n1"]) != 0
+    accept_loss_as_advised(refusal_of(directory))
+    assert run_node(directory) == 0
+
+
+def test_snapshot_that_holds_lost_entries_is_kept(tmp_path: Path) -> None:
+    """[STORE-34] The node has crashed, so there is no shutdown marker to reveal the loss."""
+    directory = tmp_path / "data"
+    run_node(directory, writes=10, take_snapshot=True)
+    (directory / MARKER).unlink()
+    truncate(directory / FIRST)
+    assert run_node(restore_snapshot_as_advised(refusal_of(directory))) == 10
+
+
+@pytest.mark.extended
+def test_shutdown_marker_of_another_storage_is_ignored(stopped_node: Path, tmp_path: Path) -> None:
+    """[STORE-33] A restore or a recovery gives the log a new storage id, and a lower revision."""
+    store_with(tmp_path, append(1, *commands(3)))
+    shutil.copy(stopped_node / "data" / MARKER, tmp_path)
+    assert recovered_from(tmp_path).entries == commands(3)

@@ -325,7 +325,7 @@ class Applier:
         index = snapshot.last_included_index
         try:
             install = await run_in_thread(self._load, snapshot)
-        except UnusableStorageError as problem:
+        except OSError as problem:  # also a StorageError; `repr` would omit the file or garble the advice
             self._fail(f"the snapshot at index {index} cannot be restored: {problem}", problem)
             return
         except Exception as error:

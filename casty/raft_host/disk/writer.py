@@ -78,7 +78,7 @@ async def open_storage(
     return files, files.node_id, recovered
 
 
-async def close_storage(storage: Storage, writer: LogWriter | None) -> bool:
+async def close_storage(storage: Storage, writer: LogWriter | None, *, write_marker: bool) -> bool:
     """Finish the queued writes and close the storage. Return False if the disk hangs.
 
     If the disk hangs, closing continues in the background, and the directory stays locked until that
@@ -88,7 +88,7 @@ async def close_storage(storage: Storage, writer: LogWriter | None) -> bool:
         storage.close()
         return True
     writer.stop()
-    closing = run_in_thread(_join_and_close, storage, writer)
+    closing = run_in_thread(_join_and_close, storage, writer, write_marker)
     done, _ = await asyncio.wait([closing], timeout=CLOSE_SECONDS)
     if done:
         closing.result()
@@ -112,8 +112,10 @@ def _close_abandoned(opening: asyncio.Future[tuple[FileStorage, Recovered]]) -> 
         opening.result()[0].close()
 
 
-def _join_and_close(storage: Storage, writer: LogWriter) -> None:
+def _join_and_close(storage: Storage, writer: LogWriter, write_marker: bool) -> None:
     writer.join()
+    if write_marker and isinstance(storage, FileStorage):
+        storage.write_shutdown_marker()
     storage.close()
 
 
@@ -305,13 +307,13 @@ class LogStorage:
             if node.options.scrub_rate is not None:
                 self.storage.scrub(node.options.scrub_rate, damaged)
 
-    async def close(self) -> None:
-        """Finish the queued writes and close the storage."""
+    async def close(self, *, write_marker: bool) -> None:
+        """Finish the queued writes, optionally write a shutdown marker (STORE-33), and close the storage."""
         storage = self.storage
         self.storage = None
         if isinstance(storage, FileStorage):
             storage.claims.end_waiting()
-        if storage is not None and not await close_storage(storage, self.writer):
+        if storage is not None and not await close_storage(storage, self.writer, write_marker=write_marker):
             text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
             logger.error(text, self._node.known_as, CLOSE_SECONDS)
 

@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.threads import run_in_thread
-from casty.errors import StorageError
+from casty.errors import StorageError, UnusableStorageError
 from casty.node.node import Node
 from casty.raft.types import Snapshot
 from casty.raft_host.apply.snapshot_format import Extent, read_contents, read_supported_contents
@@ -259,7 +259,7 @@ class Pager:
             return self._open(file)
         except ValueError as error:
             self._storage.distrust_index(snapshot)
-            raise ValueError(f"{file.path}: {error}\n{self._storage.remedy}") from error
+            raise UnusableStorageError(f"{file.path}: {error}\n{self._storage.remedy}") from error
 
     def _open(self, file: OpenSnapshot) -> Callable[[], None]:
         """Load a small state into memory, or index a large one. Errors are fatal to the node."""
