@@ -58,6 +58,8 @@ def audit(world: World) -> None:
         ):
             _check(world, target)
     _check_damaged(world, rng.choice(stored_chains))
+    for stored in _selected_chains(world, Target())[-SAMPLED_CHAINS:]:
+        _check_damaged_end(world, stored)
 
 
 def require_latest_state(world: World) -> None:
@@ -285,6 +287,22 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
         return
     if restored.state != stored.history.restored_state(stored.last):
         world.fail(EXACT, f"{name} was {damage}, and {target} gave {restored.state}")
+
+
+def _check_damaged_end(world: World, stored: StoredChain) -> None:
+    """Empty a chain's last segment. A restore that chooses its own chain must then refuse or lose nothing."""
+    contents = world.archive.storage.contents
+    firsts = chains.segment_indexes(contents.names(stored.chain.name))
+    if not firsts:
+        return
+    objects = contents.objects | {chains.segment_name(stored.chain.name, firsts[-1]): b""}
+    try:
+        restored = _restore(world.spare, MemoryBucket(objects), Target())
+    except UnusableStorageError:
+        world.counts["restores from a damaged archive refused"] += 1
+        return
+    _require_exact(world, Target(), restored)
+    world.counts["restores past a damaged chain"] += 1
 
 
 def _restore(
