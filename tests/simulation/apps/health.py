@@ -89,7 +89,7 @@ class LogChecker(TraceHandler):
         elif "could not stop its 'room' actors in time" in text:
             if world.rooms.is_graceful:
                 world.violate("graceful operations cut off no work", text)
-        elif "casty backup take-over" in text:
+        elif "do not take the archive over" in text:
             if not world.archive.expects_refusal:
                 world.violate("the archive never refuses its only owner", text)
         elif record.levelno >= logging.ERROR:
