@@ -29,7 +29,8 @@ SCALE_BYTES = 1 << 30
 
 _SAVE_THE_STATE: Final = (
     "The node cannot restart from this log. If it is the only member, save its state before you stop it: run "
-    "`casty backup create BACKUP --seeds HOST:PORT`, or call `await system.create_snapshot()` in the program."
+    "`casty backup create BACKUP --seeds HOST:PORT`, or call `await system.create_snapshot()` in the program. "
+    "Stop the application's writes first, because later ones will be lost."
 )
 
 
@@ -108,7 +109,9 @@ class Scrubber:
         path = self._directory.path / name
         if path.stem not in self._damaged:
             self._damaged[path.stem] = f"{path}: {damage}"
-            logger.error("%s: %s\n%s\n%s", path, damage, _SAVE_THE_STATE, self._remedy)
+            # The logger would escape the line breaks.
+            remedy = " ".join(line.strip() for line in self._remedy.splitlines())
+            logger.error("%s: %s. %s %s", path, damage, _SAVE_THE_STATE, remedy)
 
     def _read(self, name: str, verify: Callable[[str], str | None]) -> str | None:
         try:
