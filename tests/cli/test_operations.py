@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from casty.storage.refusals import remedy
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
 from tests.processes.nodes import ALONE, STABLE, NodeProcess, kv, node
@@ -98,6 +101,40 @@ async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
                 assert f"\nn2    {role} " in done.out
             done = await casty("members", "replace", "n2", "n1", *seeds)  # This would remove n1's vote.
             assert (done.status, "n1 is already a member" in done.err) == (1, True)
+
+
+@pytest.mark.extended
+async def test_advice_for_a_damaged_directory_works(tmp_path: Path) -> None:
+    """[STORE-7] The commands replace a member, and restore an archive and a backup."""
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    backup = tmp_path / "backup"
+    empty = tmp_path / "empty"
+    empty.mkdir()
+    commands = re.findall(r"`(?:casty )?(.+?)`", remedy(tmp_path / "n2", "n2"))
+    join_options, replace, from_archive, from_backup = map(shlex.split, commands)
+
+    async with node(tmp_path, *ALONE, "--archive", str(archive)) as n1:
+        await n1.ready()
+        seeds = ("--seeds", n1.listen)
+        placeholders = {"HOST:PORT": n1.listen, "ARCHIVE": str(archive), "BACKUP": str(backup)}
+
+        async def run(*words: str) -> None:
+            done = await casty(*(placeholders.get(word, word) for word in words))
+            assert done.status == 0, done
+
+        async with node(tmp_path, *seeds, "--join-only", node_id="n2") as n2:
+            await n2.ready()
+            await run("members", "add", "--learner", "n2", *seeds)  # so that n1 alone is a majority
+        async with node(empty, *seeds, *join_options, node_id="n2") as n2:
+            await n2.ready()
+            await run(*replace)
+        await run("backup", "create", "BACKUP", *seeds)
+        await casty_until(0, "backup", "verify", str(archive))
+
+    await run(*from_archive)
+    (tmp_path / "n2.restored").rename(tmp_path / "from archive")
+    await run(*from_backup)
 
 
 @pytest.mark.extended
