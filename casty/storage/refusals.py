@@ -51,7 +51,7 @@ def remedy(directory: Path, node_id: str, snapshot: Path | None = None) -> str:
         "If a majority of the cluster still works, start this node on an empty directory with "
         f"`--node-id {node} --join-only`, and run `casty members replace {node} --seeds HOST:PORT`.",
         "If this is a single or embedded node, or no member has an intact directory, "
-        "restore into a new directory and start the node on that:",
+        "restore into a new directory on a persistent disk, and start the node on that:",
         f"  from an archive: `casty restore ARCHIVE {destination} --take-over`",
         f"  from a backup: `casty restore BACKUP {destination}`",
     ]
