@@ -394,6 +394,22 @@ async def test_the_end_of_the_stream_inside_a_frame_is_reported() -> None:
     assert "ended after 2 of at least 7 bytes" in owner.events[-1]
 
 
+@pytest.mark.parametrize("close", [Connection.close, Connection.retire])
+@pytest.mark.parametrize("drains", [True, False])
+async def test_a_closing_transport_is_aborted_only_if_it_has_not_finished(
+    close: Callable[[Connection], None], drains: bool
+) -> None:
+    connection, transport, _ = connected()
+    connection.send(bytes(1000))
+    close(connection)
+    if drains:
+        transport.drain(1000)
+        connection.connection_lost(None)
+        connection.disown()  # as a client does when it shuts down
+    await asyncio.sleep(LINGER_SECONDS + 0.001)
+    assert transport.ended == ("closed" if drains else "aborted")
+
+
 async def test_progress_in_sending_is_a_sign_of_life() -> None:
     """PEER-9: Progress counts only if bytes were waiting.
 
