@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decimal import Decimal
+from itertools import combinations
 from typing import Any
 
 import pytest
@@ -328,3 +329,43 @@ def test_json_output_converts_keys_and_values_that_json_lacks() -> None:
     nodes = cluster("n1", "n2", "n3")
     nodes["n2"][b"\xff"] = [{b"\x01": b"\x02", (1, 2): Decimal("1.5")}]
     assert status_json(Report(nodes))["nodes"]["n2"]["ff"] == [{"01": "02", "(1, 2)": "1.5"}]
+
+
+def with_missing_links(names: list[str], missing: set[tuple[str, str]], leader: str | None) -> Report:
+    """Return a report on voters with equal logs, of which the pairs in `missing` have no connection."""
+    nodes = {}
+    for name in names:
+        unreachable = {peer for link in missing if name in link for peer in link} - {name}
+        members = [[*row[:-1], row[0] not in unreachable] for row in rows(*names)]
+        nodes[name] = answer(name, members, None if leader in unreachable else leader)
+    return Report(nodes, committed=9)
+
+
+def brute_force_tolerance(names: list[str], missing: set[tuple[str, str]]) -> int:
+    """Return the largest number of failures after which some survivor always reaches a majority."""
+    for failures in range(len(names)):
+        for survivors in combinations(names, len(names) - failures):
+            votes = [sum(missing.isdisjoint({(a, b), (b, a)}) for b in survivors) for a in survivors]
+            if max(votes) <= len(names) // 2:
+                return failures - 1
+    return len(names) - 1
+
+
+@pytest.mark.parametrize("leader", ["n1", None])
+@pytest.mark.parametrize("size", [1, 2, 3, 4, pytest.param(5, marks=pytest.mark.extended)])
+def test_failure_tolerance_is_never_overstated_whichever_links_fail(size: int, leader: str | None) -> None:
+    names = [f"n{number}" for number in range(1, size + 1)]
+    links = list(combinations(names, 2))
+    for count in range(len(links) + 1):
+        for failed in combinations(links, count):
+            report = with_missing_links(names, set(failed), leader)
+            assert report.spare <= brute_force_tolerance(names, set(failed)), failed
+            assert bool(report.problems) == bool(failed)
+
+
+def test_badly_connected_voter_costs_no_more_tolerance_than_a_dead_one() -> None:
+    missing = {("n2", "n3"), ("n2", "n4"), ("n2", "n5")}
+    report = with_missing_links(["n1", "n2", "n3", "n4", "n5"], missing, "n1")
+    assert (report.exit_status, report.spare) == (1, 1)
+    assert text(report).count("no connection") == 1
+    assert "n2 has no connection with n3, n4, n5." in text(report)

@@ -11,11 +11,13 @@ from casty import CommitUncertainError, DistributedActorSystem
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.errors import ChangeRefusedError
 from casty.monitoring.report import State
+from casty.monitoring.survey import survey
 from casty.network.duplicate_ids import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.virtual_time import ADDRESS
 from casty.types import LogPosition
+from tests.cluster.inside import node_parts
 from tests.raft_host.harness import Members, Notes, Values, commit
 from tests.replicated.inside import host_of
 
@@ -206,3 +208,35 @@ async def test_removed_member_is_reported_as_not_a_member(
     await system.change_members(add=["n3"])
     await restarting
     assert "not a member" not in format_report(await fetch_report(system), "")
+
+
+async def test_partition_between_followers_is_reported_by_the_command_and_every_web_page(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    cluster.partition(["n2"], ["n3"])
+    await asyncio.sleep(20)
+    pages = [await cluster.run_on(name, lambda member: survey(node_parts(member))) for name in cluster.systems]
+    for report in [await fetch_report(system), *pages]:
+        assert (report.exit_status, report.spare) == (1, 0)
+        assert "n2 has no connection with n3." in format_report(report, "")
+        assert not report.can_continue_deploy("n2")
+    cluster.heal()
+    await asyncio.sleep(20)
+    assert (await fetch_report(system)).exit_status == 0
+
+
+async def test_rolling_restart_is_not_mistaken_for_a_partition(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    async def restart_all() -> None:
+        for name in ("n3", "n2", "n1"):
+            await cluster.stop(name)
+            await asyncio.sleep(15)  # the others now dial it only rarely
+            await cluster.restart(name)
+            await wait_for_restart(system, name, "")
+
+    restarts = asyncio.create_task(restart_all())
+    while not restarts.done():
+        assert "partitioned" not in format_report(await fetch_report(system), "")
+        await asyncio.sleep(0.01)
+    await restarts

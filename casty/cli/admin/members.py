@@ -81,11 +81,12 @@ def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
         return None  # the leader refuses that
     needed = majority(len(after))
     working = sum(map(report.counts, after))
-    spare_before = sum(map(report.counts, before)) - majority(len(before))
-    if working - needed >= spare_before and len(after) - needed >= len(before) - majority(len(before)):
+    spare_before = report.tolerance_of(before)
+    spare_after = report.tolerance_of(after)
+    if spare_after >= spare_before and len(after) - needed >= len(before) - majority(len(before)):
         return None
     if working >= needed:
-        outcome = f"{working - needed or 'none'} may fail"
+        outcome = f"{spare_after or 'none'} may fail"
     else:
         outcome = "it cannot accept writes"
     voters = f"{working} of {len(after)} voters and needs {needed}"
