@@ -369,3 +369,26 @@ def test_badly_connected_voter_costs_no_more_tolerance_than_a_dead_one() -> None
     assert (report.exit_status, report.spare) == (1, 1)
     assert text(report).count("no connection") == 1
     assert "n2 has no connection with n3, n4, n5." in text(report)
+
+
+@pytest.mark.parametrize(
+    ("third", "advice"),
+    [
+        ({"commit": 5, "applied": 5}, "stop n1 gracefully"),
+        ({"commit": 5, "applied": 5, "members": rows("n1", "n2", "n3", away="n2")}, "Do not stop n1"),
+        ({"failure": "the disk has failed"}, "Do not stop n1"),
+        ({"applied": 5}, "Its lag is 4"),
+        ({"commit": 5, "applied": 5, "fsync": 9.0}, "Its lag is 4"),
+        ({}, "Its lag is 4"),
+    ],
+    ids=["lags too", "partitioned", "failed", "slow to apply", "slow disk", "healthy"],
+)
+def test_leader_is_suspected_only_if_every_follower_gets_the_log_late(
+    third: dict[str, Any], advice: str
+) -> None:
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n2"] |= {"commit": 5, "applied": 5}
+    nodes["n3"] |= third
+    output = text(Report(nodes, committed=9))
+    assert advice in output
+    assert ("the link of the leader, n1" in output) == ("n1" in advice)
