@@ -138,6 +138,26 @@ def test_a_writer_that_waits_learns_of_a_reset() -> None:
     assert pair.here.transport.get_write_buffer_size() == 0
 
 
+@pytest.mark.parametrize("callback", ["data_received", "eof_received"])
+def test_a_protocol_that_raises_loses_its_connection(callback: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = Pair()
+    error = ValueError("a bug in the protocol")
+    reported: list[object] = []
+
+    def fail(*args: object) -> None:
+        raise error
+
+    monkeypatch.setattr(pair.there, callback, fail)
+    process = pair.hosts[1].process
+    assert process is not None
+    process.loop.set_exception_handler(lambda loop, context: reported.append(context["exception"]))
+    pair.here.transport.write(b"x")
+    pair.here.transport.close()
+    pair.pass_time(1)
+    assert pair.there.lost == reported == [error]
+    assert not pair.hosts[1].interface.ends
+
+
 def test_what_was_written_before_the_close_still_arrives() -> None:
     pair = Pair()
     pair.there.transport.pause_reading()

@@ -65,13 +65,18 @@ class SimulatedTransport(asyncio.Transport):
             return
         if not self._is_reading:
             return
-        if self._end.received:
-            self._hand_over()
-        elif self._end.has_ended:
-            self._is_reading = False
-            if not self._protocol.eof_received():
-                self.close()
-            return
+        try:
+            if self._end.received:
+                self._hand_over()
+            elif self._end.has_ended:
+                self._is_reading = False
+                if not self._protocol.eof_received():
+                    self.close()
+                return
+        except Exception as error:
+            # As in asyncio, the error closes the connection and reaches the loop's exception handler.
+            self._lose(error)
+            raise
         self._poll()
 
     def _hand_over(self) -> None:
