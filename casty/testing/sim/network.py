@@ -21,6 +21,9 @@ BACKLOG = 128
 SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """Backoff between SYN retransmissions."""
 
+PACKET_BYTES = 8 << 10
+"""On a link with a limited rate, data arrives in packets of at most this size."""
+
 RETRY_SECONDS_MAX = 1.0
 """Maximum delay between a partition healing and the retransmission of held data."""
 
@@ -38,6 +41,12 @@ class Quality(NamedTuple):
     """Maximum number of bytes sent but not yet read."""
     split_chance: float = 0.05
     """The chance that the bytes of one write arrive in pieces."""
+    bytes_per_second: float | None = None
+    """The rate of each direction of each connection, or None for no limit.
+
+    A low rate with a large `window` models a deep buffer, such as a local proxy in front of a slow link: a
+    write is accepted at once, but takes a long time to arrive.
+    """
 
 
 class Network:
@@ -116,6 +125,8 @@ class End:
         """Bytes that were read here and are not acknowledged yet."""
         self._in_flight: deque[tuple[float, str, bytes]] = deque()
         self._is_pumping = False
+        self._busy_until = 0.0
+        """When a link with a limited rate will have transmitted all the packets sent so far."""
 
     @property
     def room(self) -> int:
@@ -134,6 +145,8 @@ class End:
         return len(taken)
 
     def _pieces(self, data: bytes) -> list[bytes]:
+        if self._network.quality.bytes_per_second is not None and len(data) > PACKET_BYTES:
+            return [data[start : start + PACKET_BYTES] for start in range(0, len(data), PACKET_BYTES)]
         if len(data) < 2 or self.random.random() >= self._network.quality.split_chance:
             return [data]
         cuts = sorted({0, *(self.random.randrange(1, len(data)) for _ in range(self.random.randint(1, 3)))})
@@ -162,7 +175,12 @@ class End:
             )
 
     def send(self, kind: str, data: bytes = b"") -> None:
-        when = self._network.clock.now + self.random.uniform(*self._network.quality.latency)
+        quality = self._network.quality
+        sent_at = self._network.clock.now
+        if quality.bytes_per_second is not None:
+            sent_at = max(sent_at, self._busy_until) + len(data) / quality.bytes_per_second
+            self._busy_until = sent_at
+        when = sent_at + self.random.uniform(*quality.latency)
         self._in_flight.append((when, kind, data))
         if not self._is_pumping:
             self._is_pumping = True
