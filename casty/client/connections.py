@@ -209,6 +209,8 @@ class Connections:
             elif not is_awaited and now - connection.heard_at >= quiet:
                 connection.pinged_at = now
                 connection.send(self._endpoint.wire.encode(Ping(id=0, pong=False)))
+            elif connection.peer_needs_sign_of_life:
+                connection.send(self._endpoint.wire.encode(Ping(id=0, pong=False)))
             self._rotate_seed(connection, target)
         self._search()
         self._timer.set(self._endpoint.loop, now + CHECK_SECONDS)

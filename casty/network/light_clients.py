@@ -64,5 +64,7 @@ class LightClients:
                 if now - connection.heard_at >= PING_SECONDS:
                     connection.pinged_at = now
                     connection.send(self._node.wire.encode(Ping(id=0, pong=False)))
+                elif connection.peer_needs_sign_of_life:
+                    connection.send(self._node.wire.encode(Ping(id=0, pong=False)))
             elif now - connection.pinged_at >= DEAD_SECONDS:
                 connection.abort()

@@ -10,7 +10,7 @@ import pytest
 
 from casty.errors import NodeUnreachableError, ProtocolError
 from casty.network.address_book import Dial
-from casty.network.connection import LINGER_SECONDS, Connection
+from casty.network.connection import ARRIVING_SECONDS, LINGER_SECONDS, Connection
 from casty.network.send_queue import (
     BACKLOG_MAX,
     CONGESTED_AT,
@@ -430,6 +430,27 @@ async def test_progress_in_sending_is_a_sign_of_life() -> None:
     transport.drain(10)
     connection.out.check_progress()
     assert connection.heard_at == asyncio.get_running_loop().time()
+
+
+async def test_a_peer_needs_signs_of_life_only_while_its_frame_keeps_arriving() -> None:
+    """PEER-9: Signs of life during a stalled frame would keep its sender on a broken connection."""
+    connection, transport, _ = connected()
+    frame = encode_frame(1, "", b"payload")
+
+    def needs_sign_after(data: bytes) -> bool:
+        feed(connection, data)
+        return connection.peer_needs_sign_of_life
+
+    assert not needs_sign_after(frame[:1]), "the handshake is not complete"
+    connection.is_open = True
+    assert needs_sign_after(frame[1:2])
+    await asyncio.sleep(ARRIVING_SECONDS + 0.001)
+    assert not needs_sign_after(b""), "the frame has stalled"
+    connection.send(b"ping", flush=True)
+    assert not needs_sign_after(frame[2:3]), "pings must not pile up for a peer that does not read"
+    transport.drain(4)
+    assert needs_sign_after(frame[3:4])
+    assert not needs_sign_after(frame[4:]), "the frame is complete"
 
 
 async def test_a_connection_without_a_socket_has_no_addresses() -> None:
