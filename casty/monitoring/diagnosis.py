@@ -118,7 +118,7 @@ def _notes(report: Report) -> Iterator[str]:
     for node_id, via in report.relays.items():
         status = report.nodes.get(node_id)
         if status:
-            yield f"This command cannot reach {node_id} at {status['address']}, so {via} relayed its status."
+            yield f"{node_id} did not answer directly at {status['address']}, so {via} relayed its status."
     for node_id in report.members:
         check = report.check_of(node_id)
         if check and check["is_ready"] and not check["is_done"]:

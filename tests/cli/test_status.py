@@ -78,7 +78,7 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
         report = await fetch_report(system)
         assert (report.exit_status, report.leader, report.relays) == (0, "n1", {"n1": "n3", "n2": "n3"})
         await asyncio.sleep(3)
-    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 relayed its status." in format_report(
+    assert f"n1 did not answer directly at 127.1.1.1:{PORT}, so n3 relayed its status." in format_report(
         report, ""
     )
     await cluster.kill("n2")
