@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from casty import ApplicationError, DistributedActorSystem, Job, JobContext
-from workflow import Flow, JobFailedError, Workflow
+from casty.workflow import Flow, JobFailedError, Workflow
 
 logger = logging.getLogger(__name__)
 

@@ -55,7 +55,8 @@ This ensures that a polling loop is eventually interrupted even while other thre
 
 _CASTY: Final = sys.modules["casty"].__path__[0] + os.sep
 _PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
-_SERIALIZATION: Final = _CASTY + "serialization"
+_INTERRUPTIBLE: Final = _CASTY + "serialization", _CASTY + "workflow.py"
+"""The parts of Casty that may run for long in a transaction, and that an exception leaves consistent."""
 _EXECUTOR: Final = os.path.join(os.path.dirname(__file__), "executor.py")
 _LOGGING: Final = os.path.dirname(logging.__file__)
 _PYTHON: Final = sysconfig.get_path("stdlib")
@@ -286,7 +287,7 @@ class TimeLimit(SliceObserver):
         """
         file = frame.f_code.co_filename
         if _is_casty(file):
-            is_safe = file.startswith(_SERIALIZATION)
+            is_safe = file.startswith(_INTERRUPTIBLE)
         else:
             is_safe = is_busy or not _is_python(file)
         if not (self._is_running and is_safe) or self._is_protected_import(frame):

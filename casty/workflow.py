@@ -6,6 +6,9 @@ step that has to wait suspends the function.
 
 Messages and job results are stored in one transaction, and the function runs in the next. A function that
 crashes, or no longer matches the stored steps, therefore loses nothing: only a `Resume` becomes a dead letter.
+
+This API is provisional: a minor release may change it. Stored instances stay readable, so the names of the
+classes, fields and actor attributes in this module are part of the data format.
 """
 
 from abc import abstractmethod
@@ -15,22 +18,29 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import batched
-from typing import Any, ClassVar, Never, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Never, cast, overload
 
-from casty import (
-    ApplicationError,
-    DistributedActorSystem,
-    Done,
-    Failed,
-    Internal,
-    Job,
-    Query,
-    ReplicatedActor,
-    ReplicatedContext,
-    ReplicatedRef,
-    Table,
-    Timer,
-)
+from casty.actor import Timer
+from casty.base.internal import Internal
+from casty.errors import ApplicationError
+from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
+from casty.replicated.api.jobs import Done, Failed, Job
+from casty.replicated.api.table import Table
+
+if TYPE_CHECKING:  # Clients import this module too, and need not load the server.
+    from casty.cluster.system import DistributedActorSystem
+
+__all__ = [
+    "Flow",
+    "GetHistory",
+    "GetOutcome",
+    "JobFailedError",
+    "Outcome",
+    "Step",
+    "Workflow",
+    "WorkflowEndedError",
+    "WorkflowNotFoundError",
+]
 
 # The number of jobs that one transaction enqueues. It must stay well within `transaction_timeout`.
 GROUP_SIZE = 200
@@ -64,10 +74,19 @@ class WorkflowNotFoundError(ApplicationError):
 
 @dataclass
 class Step:
-    """An entry in an instance's history. Times are Unix times in seconds."""
+    """An entry in an instance's history. Times are Unix times in seconds.
+
+    Attributes:
+        name: The name that the workflow gave the step.
+        kind: The method of `Flow` that took the step, such as "job".
+        started_at: When the step started.
+        ended_at: When the step ended, or `None` if it is unfinished.
+        deadline: When its delay or timeout expires, if it has one.
+        error: The text of its error, if it failed.
+    """
 
     name: str
-    kind: str  # The method of `Flow` that took the step.
+    kind: str
     started_at: float
     ended_at: float | None = None
     deadline: float | None = None
@@ -76,7 +95,12 @@ class Step:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result or the error of a job, a step or a whole instance."""
+    """The result or the error of a job, a step or a whole instance.
+
+    Attributes:
+        value: The result, or `None` after a failure.
+        error: The error, or `None` after a success.
+    """
 
     value: Any = None
     error: ApplicationError | None = None
@@ -138,8 +162,13 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
         """
 
     @classmethod
-    def declare(cls, system: DistributedActorSystem, name: str) -> None:
-        """Declare this workflow as the actor type `name`. Call this on every member, instead of `replicate`."""
+    def declare(cls, system: "DistributedActorSystem", name: str) -> None:
+        """Declare this workflow as an actor type. Call this on every member, instead of `replicate`.
+
+        Args:
+            system: The member's actor system, before it starts.
+            name: The name of the actor type, such as "trip" for the instance "trip/42".
+        """
         system.register_type(Step)
         system.register_type(Outcome)
         system.replicate(name, cls)
@@ -202,7 +231,7 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
             return
         if not self.running and not self.groups:
             with suppress(_Suspended):
-                self.outcome = await Flow(self, ctx).replay()
+                self.outcome = await Flow(self, ctx)._replay()  # pyright: ignore[reportPrivateUsage] (hidden from applications)
         if self.groups:
             self._enqueue_group(ctx)
         if self.outcome is not None and self.keep_for is not None:
@@ -258,6 +287,11 @@ class Flow:
     async def receive[T](self, name: str, kind: type[T], timeout: timedelta | None = None) -> T | None:
         """Take the oldest message of the class `kind`, which may have arrived before this step.
 
+        Args:
+            name: The name of the step.
+            kind: The class of the message, or one of its base classes.
+            timeout: How long to wait from the start of the step. By default, wait indefinitely.
+
         Returns:
             The message, or `None` if none arrived within `timeout`.
         """
@@ -295,7 +329,7 @@ class Flow:
         """Return whether this instance passed this point without the step. Use it to add a step in a deploy."""
         return self._position in self._actor.history and not self.has_started(name)
 
-    async def replay(self) -> Outcome:
+    async def _replay(self) -> Outcome:
         """Run the workflow's function until it ends or is suspended. Only `Workflow` calls this method."""
         try:
             outcome = await _outcome_of(self._actor.run, self)
@@ -321,7 +355,7 @@ class Flow:
 
     def _load_or_start(self, name: str, kind: str, timeout: timedelta | None) -> Step:
         if name in self._names:
-            raise ValueError(f"the step name {name!r} is used twice; in a loop, number the steps")
+            raise ValueError(f"the step name {name!r} is used twice; in a loop, name each step after its item")
         if len(self._names) > self._position:
             raise RuntimeError(f"the step {name!r} starts inside another step; take one step at a time")
         self._names.add(name)

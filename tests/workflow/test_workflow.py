@@ -1,111 +1,30 @@
-"""The workflow example and its page, in virtual time with faults and deploys."""
+"""`casty.workflow` and its sample workflows, in virtual time with faults and deploys."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import timedelta
 from random import Random
-from types import ModuleType
 from typing import Any
 
 import pytest
 
-import workflow
 import workflow_travel
-from casty import ApplicationError, DistributedActorSystem, Job, JobContext, ReplicatedRef
+from casty import ApplicationError, DistributedActorSystem, JobContext, workflow
 from casty.testing import Cluster, expect_failure, run_with_faults
-from tests.compatibility.shop import cli
-from tests.examples.pages import EXAMPLES
-from tests.project.documents import blocks, namespace
-from workflow import (
+from casty.workflow import (
     Flow,
     GetHistory,
-    GetOutcome,
     JobFailedError,
     Workflow,
     WorkflowEndedError,
     WorkflowNotFoundError,
 )
+from tests.compatibility.shop import cli
+from tests.workflow.application import HOUR, Application, Function, Receipt, Work
 from workflow_travel import Book, Cancel, Decide, Expense, Mail, Plan, Submit, Trip
 
 pytestmark = pytest.mark.extended
-
-PAGE = (EXAMPLES / "workflow.md").read_text(encoding="utf-8")
-BLOCKS = blocks(PAGE)
-HOUR = timedelta(hours=1)
-
-type Function = Callable[[Flow], Awaitable[object]]
-
-
-@dataclass(frozen=True)
-class Receipt:
-    label: str
-    size: int = 0
-    padding: bytes = b""
-
-
-@dataclass(frozen=True)
-class Work(Job[Receipt]):
-    label: str
-    size: int = 0
-
-
-class Application:
-    """Runs any function as the instance `process/1`, and records the jobs that it runs."""
-
-    ref: ReplicatedRef[Any]
-    system: DistributedActorSystem
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self.labels: list[str] = []
-        self.may_finish = asyncio.Event()  # Releases the job labeled "slow".
-
-    async def work(self, job: Work, ctx: JobContext) -> Receipt:
-        self.labels.append(job.label)
-        if job.label == "slow":
-            await self.may_finish.wait()
-        if job.label == "refused":
-            raise ApplicationError("no")
-        return Receipt(job.label, job.size, bytes(job.size))
-
-    def setup(self, function: Function) -> Callable[[DistributedActorSystem], None]:
-        class Process(Workflow[str | list[str] | None, object]):
-            keep_for = timedelta(days=7)
-
-            @staticmethod
-            async def run(flow: Flow) -> object:
-                return await function(flow)
-
-        return lambda system: Process.declare(system, "process")
-
-    async def start(self, function: Function, size: int = 1) -> None:
-        self.system = await self.cluster.start(size, self.setup(function))
-        self.system.worker(Work, self.work, concurrency=100)
-        self.ref = self.system.ref("process/1")
-        await self.ref.ask(None)
-        await asyncio.sleep(2)
-
-    async def deploy(self, function: Function, node: str = "n1") -> None:
-        await self.cluster.restart(node, self.setup(function))
-
-    async def retry_dead_letters(self) -> None:
-        await cli(self.system, "actors", "outbox", "--retry-all", "--yes")
-        await asyncio.sleep(2)
-
-    async def result(self) -> object:
-        await self.cluster.advance(hours=2)
-        assert await self.ref.ask(GetOutcome()) is not None
-        return await Workflow[Any, object].result_of(self.ref)
-
-
-@pytest.fixture
-def app(cluster: Cluster) -> Application:
-    return Application(cluster)
 
 
 def steps(script: str) -> Function:
@@ -411,67 +330,3 @@ def test_instances_finish_despite_faults(seed: int) -> None:
             assert history[-1].name == "cancel 0"
 
     run_with_faults(workflow_travel.setup, begin, check, seeds=[seed], seconds=5)
-
-
-@pytest.fixture
-def orders() -> Iterator[Any]:
-    """The module that the page has its reader save as `orders.py`."""
-    module = sys.modules["orders"] = ModuleType("orders")
-    exec(compile(BLOCKS["orders"][0], "orders.py", "exec", dont_inherit=True), vars(module))
-    yield module
-    del sys.modules["orders"]
-
-
-def test_every_block_of_the_page_has_a_test() -> None:
-    assert list(BLOCKS) == ["orders", "sleep_until", "place", "test_orders", "guards"]
-
-
-async def test_the_page_sleeps_until_a_date(app: Application) -> None:
-    page = namespace(BLOCKS["sleep_until"][0])
-
-    async def run(flow: Flow) -> None:
-        start = await flow.once("start", page["read_clock"])
-        await page["sleep_until"](flow, "past", start - HOUR)
-        await flow.sleep("delay", HOUR / 2)
-        await page["sleep_until"](flow, "future", start + HOUR)
-
-    await app.start(run)
-    await app.result()
-    history = await app.ref.ask(GetHistory())
-    assert history[-1].ended_at == pytest.approx(history[0].started_at + 3600, abs=1)
-
-
-async def test_the_page_places_an_order(
-    cluster: Cluster, orders: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    code, output = BLOCKS["place"]
-    await cluster.start(1, orders.setup)
-    monkeypatch.setattr("casty.connect", cluster.connect)
-    await namespace(code)["main"]()
-    assert capsys.readouterr().out == output
-
-
-@pytest.mark.usefixtures("orders")
-async def test_the_test_on_the_page_passes(cluster: Cluster) -> None:
-    await namespace(BLOCKS["test_orders"][0])["test_shipping_is_tried_again_the_next_day"](cluster)
-
-
-async def test_the_guards_on_the_page_survive_a_rolling_deploy(cluster: Cluster, orders: Any) -> None:
-    run = staticmethod(namespace(BLOCKS["guards"][0])["run"])
-    new_order: Any = type("Order", (orders.Order,), {"__module__": "orders", "run": run})
-
-    def new_setup(system: DistributedActorSystem) -> None:
-        new_order.declare(system, "order")
-        system.worker(orders.Ship, orders.ship)
-
-    system = await cluster.start(3, orders.setup)
-    await system.ref("order/old").ask(orders.Place("tea"))
-    await cluster.advance(seconds=1)
-    for node in ("n1", "n2", "n3"):
-        await cluster.restart(node, new_setup)
-    await system.ref("order/new").ask(orders.Place("tea"))
-    await cluster.advance(hours=2)
-    for key, second_step in [("old", "grace period"), ("new", "send sample")]:
-        order = system.ref(f"order/{key}")
-        assert await orders.Order.result_of(order) == "parcel with tea"
-        assert [step.name for step in await order.ask(GetHistory())] == ["place", second_step, "ship 0"]
