@@ -26,6 +26,7 @@ from casty.errors import ApplicationError
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
 from casty.replicated.api.jobs import Done, Failed, Job
 from casty.replicated.api.table import Table
+from casty.replicated.protocol.handles import running
 
 if TYPE_CHECKING:  # Clients import this module too, and need not load the server.
     from casty.cluster.system import DistributedActorSystem
@@ -108,9 +109,9 @@ class Outcome:
     may_have_acted: bool = False
 
     def unwrap(self) -> Any:
-        """Raise the error, or return a copy of the value, so that the caller cannot change the stored one."""
+        """Raise the error or return the value. Either is a copy, so that the stored one cannot change."""
         if self.error is not None:
-            raise self.error
+            raise deepcopy(self.error)
         return deepcopy(self.value)
 
 
@@ -313,10 +314,22 @@ class Flow:
 
         Use this step to ask other replicated actors, read the clock or draw a random number. The action must
         have no effect outside the transaction, which may be rolled back and run again. Use a job for those.
+
+        Args:
+            name: The name of the step.
+            action: An async function that takes the context of the instance's actor.
+
+        Raises:
+            ApplicationError: The action raised this error. Its asks, messages, timers and jobs are rolled back.
         """
+
+        async def run_atomically(ctx: ReplicatedContext[Never]) -> R:
+            with running("a workflow's step").savepoint():
+                return await action(ctx)
+
         with self._step(name, "once") as step:
             if step.ended_at is None:
-                self._end(step, await _outcome_of(action, self._ctx))
+                self._end(step, await _outcome_of(run_atomically, self._ctx))
             outcome = self._actor.outcomes[self._position, 0]
         return cast(R, outcome.unwrap())
 
@@ -406,8 +419,9 @@ class Flow:
             # The function is not replayed while jobs are unfinished, so a step that has not ended is new.
             if step.ended_at is None:
                 # Storing every job now keeps a deploy from changing the list between two groups.
+                # They are copied because a `finally` block may change them before they are saved.
                 for number, group in enumerate(batched(jobs, GROUP_SIZE)):
-                    self._actor.groups[number * GROUP_SIZE] = list(group)
+                    self._actor.groups[number * GROUP_SIZE] = deepcopy(list(group))
                 if self._actor.groups:
                     raise _Suspended
                 step.ended_at = self._ctx.time
@@ -416,16 +430,17 @@ class Flow:
         for outcome in outcomes:
             if outcome.error is not None:
                 may_have_acted = any(each.error is None or each.may_have_acted for each in outcomes)
-                raise JobFailedError(name, outcome.job_id, outcome.error, may_have_acted)
+                raise JobFailedError(name, outcome.job_id, deepcopy(outcome.error), may_have_acted)
         return [outcome.unwrap() for outcome in outcomes]
 
 
 async def _outcome_of[T](function: Callable[[T], Awaitable[object]], argument: T) -> Outcome:
+    """Await a function and copy its result or error, which the application may still hold and change."""
     try:
         value = await function(argument)
     except ApplicationError as error:
-        return Outcome(error=error)
-    return Outcome(deepcopy(value))  # The function may still hold the value, and change it later.
+        return Outcome(error=deepcopy(error))
+    return Outcome(deepcopy(value))
 
 
 def _last_key(table: Table[int, Any]) -> int:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import traceback
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
+import casty
 import workflow_travel
 from casty import ApplicationError, DistributedActorSystem, JobContext, workflow
+from casty.base.disk import Sizes
+from casty.serialization.registry import TypeRegistry
 from casty.testing import Cluster, expect_failure, run_with_faults
 from casty.workflow import (
     Flow,
@@ -20,6 +26,8 @@ from casty.workflow import (
     WorkflowEndedError,
     WorkflowNotFoundError,
 )
+from tests.cluster.harness import until
+from tests.cluster.inside import node_parts
 from tests.compatibility.shop import cli
 from tests.workflow.application import HOUR, Application, Function, Receipt, Work
 from workflow_travel import Book, Cancel, Decide, Expense, Mail, Plan, Submit, Trip
@@ -330,3 +338,81 @@ def test_instances_finish_despite_faults(seed: int) -> None:
             assert history[-1].name == "cancel 0"
 
     run_with_faults(workflow_travel.setup, begin, check, seeds=[seed], seconds=5)
+
+
+async def test_the_function_cannot_change_stored_jobs_or_errors(app: Application) -> None:
+    async def run(flow: Flow) -> object:
+        held = ApplicationError("original")
+
+        async def fail(ctx: object) -> None:
+            raise held
+
+        texts = []
+        try:
+            await flow.once("fail", fail)
+        except ApplicationError as error:
+            texts.append(str(error))
+            error.args = held.args = ("changed",)
+        job = Work("refused")
+        try:
+            await flow.job("work", job)
+        except JobFailedError as failure:
+            texts.append(str(failure.error))
+            failure.error.args = ("changed",)
+        finally:
+            vars(job)["label"] = "changed"
+        await flow.sleep("wait", HOUR)
+        return texts
+
+    await app.start(run)
+    assert await app.result() == ["original", "no"]
+    assert app.labels == ["refused"]
+
+
+async def test_a_workflow_does_not_make_other_classes_of_casty_acceptable(app: Application) -> None:
+    """[VALUE-2] [CLIENT-7] Registering or sending a class normally makes its whole package trusted."""
+    await app.start(steps("a"))
+    await app.result()
+    other_class = f"{Sizes.__module__}:{Sizes.__name__}"
+    member = node_parts(app.cluster.systems["n1"]).types
+    assert not member.is_common(Sizes)
+    with pytest.raises(casty.UnknownTypeError):
+        member.client_codec_named(other_class)
+
+    client = TypeRegistry()
+    client.codec_for(GetHistory)
+    with pytest.raises(casty.UnknownTypeError):
+        client.member_codec_named(other_class)
+
+
+async def test_the_traceback_of_a_misused_step_begins_in_the_application(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    with expect_failure(ValueError):
+        await app.start(steps("a a"))
+    trace = next(record.exc_info[2] for record in caplog.records if record.exc_info)
+    first, second, *_ = traceback.extract_tb(trace)
+    assert Path(first.filename).name == "application.py"
+    assert second.line == "await flow.job(name, Work(name))"
+
+
+class Endless(Workflow[None, None]):
+    @staticmethod
+    async def run(flow: Flow) -> None:
+        for number in itertools.count():
+            await flow.jobs(str(number), [])
+
+
+@pytest.mark.real_time
+async def test_the_time_limit_interrupts_a_long_replay_and_names_the_function(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-85]"""
+
+    def setup(system: DistributedActorSystem) -> None:
+        Endless.declare(system, "endless")
+
+    async with casty.embedded(tmp_path, setup) as system:
+        await system.ref("endless/1", Endless).ask(None)
+        await until(lambda: "took longer than" in caplog.text)
+    assert f"{__file__}:" in caplog.text and "Endless.run" in caplog.text

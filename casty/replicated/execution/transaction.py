@@ -158,6 +158,14 @@ class Transaction:
     def roll_back(self, savepoint: int) -> None:
         """Undo the innermost invocation, including the changes of the actors that it asked."""
         self._running.pop()
+        self.undo_asks(savepoint)
+
+    def savepoint(self) -> int:
+        """Return a savepoint for `undo_asks`, in the middle of the innermost invocation."""
+        return len(self._steps)
+
+    def undo_asks(self, savepoint: int) -> None:
+        """Undo the changes of the actors that were asked since a savepoint."""
         while len(self._steps) > savepoint:
             step = self._steps.pop()
             self._latest[step.address] = step.previous
