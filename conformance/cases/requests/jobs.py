@@ -42,7 +42,7 @@ TIMEOUT_MS: Final = 3_600_000
 SINCE: Final = 1000
 """The time at which the test jobs were enqueued, in milliseconds since the Unix epoch."""
 GRACE_SECONDS: Final = 10
-"""How long a new leader waits before it considers any attempt lost (JOB-9)."""
+"""How long a new leader may wait before it considers any attempt lost (JOB-9)."""
 
 
 def _row(table: int, key: bytes | str, value: object) -> dict[bytes, bytes]:

@@ -8,7 +8,6 @@ from contextlib import aclosing, contextmanager
 from typing import Any
 
 from casty.cli.admin.repairs import ask
-from casty.replicated.jobs.state import GRACE_MILLIS
 from casty.testing.sim.process import Host
 from tests.simulation.apps import health, new_clusters
 from tests.simulation.apps.deliveries import CONCURRENCY, HEARTBEAT_TIMEOUT, Attempt, Batch, GetStates, Limits
@@ -88,7 +87,7 @@ def interruptions(world: World) -> None:
         saved = dict(states)
         world.healthy_since = math.inf
         with _lost_worker(world, client):
-            seconds = GRACE_MILLIS / 1000 + LOST_SECONDS
+            seconds = LOST_SECONDS + REACTION_SECONDS
             if not world.wait(seconds, lambda: len(batch.attempts) == count + len(lost)):
                 world.fail("a lost attempt is retried", f"not within {seconds:g} s: {lost}")
         retries = batch.attempts[count:]
