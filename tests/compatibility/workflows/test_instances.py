@@ -1,0 +1,92 @@
+"""Recorded instances continue, whether the application imports `casty.workflow` or a copy from Casty 1.2."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from casty import ApplicationError, DistributedActorSystem
+from casty.cli.admin.backup import log_of_restore
+from casty.raft.types import NodeId
+from casty.raft_host.disk.restore import begin_new_cluster
+from casty.storage import snapshots
+from casty.testing import Cluster, check_backup
+from tests.compatibility.releases import DATA
+from tests.compatibility.shop import cli
+from tests.compatibility.workflows.write import FOLDER, load
+
+pytestmark = pytest.mark.extended
+
+READERS = [
+    *((backup.name, "casty.workflow") for backup in sorted(FOLDER.glob("*.backup"))),
+    ("v1_2.backup", "workflow"),  # The application keeps its copy.
+    ("v1_3.backup", "workflow"),  # The switch is rolled back.
+]
+
+
+@pytest.fixture(autouse=True)
+def isolate_application(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Hide the error classes that only other tests have imported, and unload the application afterwards.
+
+    Casty looks for the class of a stored error among all subclasses of `ApplicationError` in the process.
+    """
+
+    def imported_subclasses(base: type) -> list[type]:
+        applications = [sys.modules[name] for name in ("errands", "new_errands") if name in sys.modules]
+        libraries = [sys.modules[application.Workflow.__module__] for application in applications]
+        subclasses: list[type] = type.__subclasses__(base)
+        return [cls for cls in subclasses if any(vars(each).get(cls.__name__) is cls for each in libraries)]
+
+    monkeypatch.setattr(ApplicationError, "__subclasses__", classmethod(imported_subclasses))
+    yield
+    for name in ("workflow", "errands", "new_errands"):
+        sys.modules.pop(name, None)
+
+
+def restore(backup: Path) -> DistributedActorSystem:
+    """Restore a backup to the simulated disk, and return a node that has yet to be started."""
+    snapshot, chunks = snapshots.read_file(backup)
+    _, log = log_of_restore(snapshot, snapshots.data_reader(backup))
+    begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, chunks, [log])
+    return DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+
+
+@pytest.mark.parametrize(("backup", "library"), READERS)
+def test_every_record_is_readable(backup: str, library: str) -> None:
+    assert any(check_backup(FOLDER / backup, load(library).setup).values())
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("backup", "library"), READERS)
+async def test_recorded_instances_finish(backup: str, library: str) -> None:
+    errands = load(library)
+    system = restore(FOLDER / backup)
+    errands.setup(system)
+    async with system:
+        await system.wait_ready()
+        await cli(system, "actors", "resume")
+        await errands.finish(system)
+
+
+async def test_a_copy_finishes_its_instances_beside_the_library(cluster: Cluster) -> None:
+    old = load("workflow")
+    await cluster.start(3, old.setup)
+    async with cluster.connect() as client:
+        await old.start(client)
+
+    new = load("casty.workflow", "new_errands")
+
+    def setup(system: DistributedActorSystem) -> None:
+        old.setup(system)
+        new.setup(system, "errand2")
+
+    for node in ("n1", "n2", "n3"):
+        await cluster.restart(node, setup)
+    async with cluster.connect() as client:
+        await new.start(client, "errand2")
+    async with cluster.connect() as client:
+        await old.finish(client)
+        await new.finish(client, "errand2")
