@@ -41,6 +41,7 @@ IMPORTS = """
 import sys
 from importlib import metadata
 from casty import *
+from casty.workflow import Flow, Workflow
 installed = {distribution.name.lower() for distribution in metadata.distributions()}
 needed_by_rich = {"markdown-it-py", "mdurl", "pygments"}
 assert installed == {"casty", "msgpack", "pip", "rich", *needed_by_rich}, installed

@@ -161,6 +161,20 @@ def test_after_1_0_a_removal_needs_a_major_release_and_a_deprecation(
     assert (api.check(changed, version, tmp_path, text) == []) is is_allowed
 
 
+def test_a_minor_release_may_break_only_the_provisional_api(tmp_path: Path) -> None:
+    stable, provisional = "casty.testing.Probe", "casty.workflow.GetHistory"
+    api.write(PUBLIC, "1.3.0", tmp_path)
+    changed = {path: value for path, value in PUBLIC.items() if path not in (stable, provisional)}
+
+    def forbidden(version: str, item: str) -> set[str]:
+        problems = api.check(changed, version, tmp_path, changelog(item, version))
+        return {problem.partition(":")[0] for problem in problems}
+
+    assert forbidden("1.4.0", "`Probe` and `GetHistory`") == {stable}
+    assert forbidden("1.4.0", "`Probe`") == {stable, provisional}
+    assert forbidden("1.3.1", "`Probe` and `GetHistory`") == {stable, provisional}
+
+
 def test_making_a_method_async_is_a_breaking_change(tmp_path: Path) -> None:
     api.write(library(LIBRARY), "1.0.0", tmp_path)
     changed = library(LIBRARY.replace("def close", "async def close"))

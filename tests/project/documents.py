@@ -14,6 +14,7 @@ PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
 TESTED_SEPARATELY = (
     "clients.md",  # test_clients_page.py
     "embedded.md",  # tests/examples/test_embedded_guide.py
+    "workflows.md",  # tests/workflow/test_guide.py
 )
 GUIDE = "".join(page.read_text(encoding="utf-8") for page in PAGES if page.name not in TESTED_SEPARATELY)
 """`test_pages.py` checks that each code block in this text has a test."""

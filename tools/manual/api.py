@@ -9,7 +9,15 @@ from importlib import import_module
 from types import FunctionType
 from typing import Any, TypeAliasType
 
-MODULES = ("casty", "casty.events", "casty.types", "casty.testing", "casty.metrics", "casty.otel")
+MODULES = (
+    "casty",
+    "casty.events",
+    "casty.types",
+    "casty.testing",
+    "casty.metrics",
+    "casty.otel",
+    "casty.workflow",
+)
 PUBLIC: dict[str, Any] = {
     f"{module}.{name}": getattr(import_module(module), name)
     for module in MODULES

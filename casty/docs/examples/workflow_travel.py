@@ -1,6 +1,7 @@
 """Two workflows: a saga that books a trip, and an expense approval with reminders.
 
-The job handlers only log what they would do. Replace them with calls to your providers.
+The job handlers only log what they would do. Replace them with calls to your providers, and pass on
+each job's `idempotency_key`.
 """
 
 import logging
@@ -20,6 +21,7 @@ class Book(Job[str]):
 
     item: str
     trip: str
+    idempotency_key: str
     max_attempts = 5
 
 
@@ -29,6 +31,7 @@ class Cancel(Job[None]):
 
     item: str
     trip: str
+    idempotency_key: str
     max_crashes = None
 
 
@@ -43,28 +46,32 @@ class Trip(Workflow[Plan, list[str]]):
     @staticmethod
     async def run(flow: Flow) -> list[str]:
         plan = await flow.receive("plan", Plan)
+        if len(set(plan.items)) < len(plan.items):  # Steps and keys are named after their items.
+            raise ApplicationError(f"the plan {plan.items} repeats an item; list each item once")
         codes: list[str] = []
-        to_cancel: list[tuple[int, str]] = []
-        for number, item in enumerate(plan.items):
+        to_cancel: list[str] = []
+        for item in plan.items:
+            booking = Book(item, flow.key, f"trip/{flow.key}/book/{item}")
             try:
-                code = await flow.job(f"book {number}", Book(item, flow.key))
+                code = await flow.job(f"book {item}", booking)
             except JobFailedError as failure:
                 if failure.may_have_acted:
-                    to_cancel.append((number, item))
+                    to_cancel.append(item)
                 if remaining := await cancel_bookings(flow, to_cancel):
                     raise ApplicationError(f"{failure}; could not cancel: {', '.join(remaining)}") from None
                 raise
             codes.append(code)
-            to_cancel.append((number, item))
+            to_cancel.append(item)
         return codes
 
 
-async def cancel_bookings(flow: Flow, bookings: list[tuple[int, str]]) -> list[str]:
-    """Try to cancel every numbered item, in reverse order. Return the items that may still be booked."""
+async def cancel_bookings(flow: Flow, bookings: list[str]) -> list[str]:
+    """Try to cancel every item, in reverse order. Return the items that may still be booked."""
     remaining: list[str] = []
-    for number, item in reversed(bookings):
+    for item in reversed(bookings):
+        cancellation = Cancel(item, flow.key, f"trip/{flow.key}/cancel/{item}")
         try:
-            await flow.job(f"cancel {number}", Cancel(item, flow.key))
+            await flow.job(f"cancel {item}", cancellation)
         except JobFailedError:
             remaining.append(item)
     return remaining
@@ -74,12 +81,14 @@ async def cancel_bookings(flow: Flow, bookings: list[tuple[int, str]]) -> list[s
 class Mail(Job[None]):
     text: str
     expense: str
+    idempotency_key: str
 
 
 @dataclass(frozen=True)
 class Reimburse(Job[None]):
     cents: int
     expense: str
+    idempotency_key: str
     max_crashes = None
 
 
@@ -109,7 +118,7 @@ class Expense(Workflow[Submit | Decide, str]):
                 verdict = "approved" if decision.is_approved else "rejected"
                 break
         if verdict == "approved":
-            await flow.job("reimburse", Reimburse(claim.cents, flow.key))
+            await flow.job("reimburse", Reimburse(claim.cents, flow.key, f"expense/{flow.key}/reimburse"))
         await notify(flow, "report", verdict)
         return verdict
 
@@ -117,7 +126,7 @@ class Expense(Workflow[Submit | Decide, str]):
 async def notify(flow: Flow, step: str, text: str) -> None:
     """Send a mail. If that fails, the history records the error, but the expense is not affected."""
     with suppress(JobFailedError):
-        await flow.job(step, Mail(text, flow.key))
+        await flow.job(step, Mail(text, flow.key, f"expense/{flow.key}/{step}"))
 
 
 async def book(job: Book, ctx: JobContext) -> str:

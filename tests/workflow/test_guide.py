@@ -1,0 +1,164 @@
+"""The code in the workflow guide works, and its advice repeats no side effect."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import workflow_travel
+from casty import ApplicationError, DistributedActorSystem, JobContext
+from casty.testing import Cluster, expect_failure
+from casty.workflow import Flow, GetHistory
+from tests.project.documents import blocks, namespace
+from tests.support import DOCS
+from tests.workflow.application import Application, Function, Work
+
+pytestmark = pytest.mark.extended
+
+BLOCKS = blocks((DOCS / "guides" / "workflows.md").read_text(encoding="utf-8"))
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def orders() -> Iterator[Any]:
+    """The module that the page has its reader save as `orders.py`."""
+    module = sys.modules["orders"] = ModuleType("orders")
+    exec(compile(BLOCKS["orders"][0], "orders.py", "exec", dont_inherit=True), vars(module))
+    yield module
+    del sys.modules["orders"]
+
+
+def test_every_block_of_the_page_has_a_test() -> None:
+    assert list(BLOCKS) == [
+        "orders",
+        "sleep_until",
+        "items",
+        "stored_items",
+        "place",
+        "test_orders",
+        "guards",
+        "rename",
+    ]
+
+
+async def test_the_page_sleeps_until_a_date(app: Application) -> None:
+    page = namespace(BLOCKS["sleep_until"][0])
+
+    async def run(flow: Flow) -> None:
+        start = await flow.once("start", page["read_clock"])
+        await page["sleep_until"](flow, "past", start - HOUR)
+        await flow.sleep("delay", HOUR / 2)
+        await page["sleep_until"](flow, "future", start + HOUR)
+
+    await app.start(run)
+    await app.result()
+    history = await app.ref.ask(GetHistory())
+    assert history[-1].ended_at == pytest.approx(history[0].started_at + 3600, abs=1)
+
+
+async def test_the_page_places_an_order(
+    cluster: Cluster, orders: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code, output = BLOCKS["place"]
+    await cluster.start(1, orders.setup)
+    monkeypatch.setattr("casty.connect", cluster.connect)
+    await namespace(code)["main"]()
+    assert capsys.readouterr().out == output
+
+
+@pytest.mark.usefixtures("orders")
+async def test_the_test_on_the_page_passes(cluster: Cluster) -> None:
+    await namespace(BLOCKS["test_orders"][0])["test_shipping_is_tried_again_the_next_day"](cluster)
+
+
+async def test_the_guards_on_the_page_survive_a_rolling_deploy(cluster: Cluster, orders: Any) -> None:
+    run = staticmethod(namespace(BLOCKS["guards"][0])["run"])
+    new_order: Any = type("Order", (orders.Order,), {"__module__": "orders", "run": run})
+
+    def new_setup(system: DistributedActorSystem) -> None:
+        new_order.declare(system, "order")
+        system.worker(orders.Ship, orders.ship)
+
+    system = await cluster.start(3, orders.setup)
+    await system.ref("order/old").ask(orders.Place("tea"))
+    await cluster.advance(seconds=1)
+    for node in ("n1", "n2", "n3"):
+        await cluster.restart(node, new_setup)
+    await system.ref("order/new").ask(orders.Place("tea"))
+    await cluster.advance(hours=2)
+    for key, second_step in [("old", "grace period"), ("new", "send sample")]:
+        order = system.ref(f"order/{key}")
+        assert await orders.Order.result_of(order) == "parcel with tea"
+        assert [step.name for step in await order.ask(GetHistory())] == ["place", second_step, "ship 0"]
+
+
+async def test_an_order_has_the_same_key_even_if_its_job_has_another_id(cluster: Cluster, orders: Any) -> None:
+    keys_by_id: dict[str, str] = {}
+
+    async def ship(job: Any, ctx: JobContext) -> str:
+        keys_by_id[ctx.id] = job.idempotency_key
+        raise ApplicationError("out of stock")
+
+    cluster.worker(orders.Ship, ship)
+    system = await cluster.start(1, orders.setup)
+    await system.ref("order/17").ask(orders.Place("tea"))
+    await cluster.advance(days=1, hours=2)
+    assert list(keys_by_id.values()) == ["order/17/parcel"] * 2
+
+
+def send_kit(block: str, items: list[str]) -> Function:
+    """Return a block's `send_kit` function for these items, with jobs that `Application` records."""
+
+    def ship(item: str, idempotency_key: str) -> Work:
+        assert idempotency_key == f"kit/1/{item}"
+        return Work(item)
+
+    function: Function = namespace(BLOCKS[block][0], WELCOME_KIT=items, Ship=ship)["send_kit"]
+    return function
+
+
+@pytest.mark.usefixtures("orders")
+async def test_inserting_an_item_stops_an_instance_before_it_repeats_a_job(app: Application) -> None:
+    await app.start(send_kit("items", ["tea", "slow"]))
+    await app.deploy(send_kit("items", ["pot", "tea", "slow"]))
+    with expect_failure(RuntimeError, match="the history has the step 'ship tea'"):
+        app.may_finish.set()
+        await app.cluster.advance(seconds=30)
+    assert app.labels == ["tea", "slow"]
+
+
+@pytest.mark.usefixtures("orders")
+async def test_an_instance_finishes_with_the_list_that_it_stored(app: Application) -> None:
+    await app.start(send_kit("stored_items", ["tea", "slow"]))
+    await app.deploy(send_kit("stored_items", ["slow", "pot", "tea"]))
+    app.may_finish.set()
+    receipts: Any = await app.result()
+    assert {item: receipt.label for item, receipt in receipts.items()} == {"tea": "tea", "slow": "slow"}
+    assert sorted(app.labels) == ["slow", "tea"]
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize(
+    ("before", "after", "name"),
+    [("first_deploy", "second_deploy", "ship"), ("second_deploy", "first_deploy", "dispatch")],
+)
+async def test_a_renamed_step_runs_once(app: Application, before: str, after: str, name: str) -> None:
+    page = namespace(BLOCKS["rename"][0])
+    await app.start(lambda flow: page[before](flow, Work("slow")))
+    await app.deploy(lambda flow: page[after](flow, Work("slow")))
+    app.may_finish.set()
+    await app.result()
+    assert app.labels == ["slow"]
+    assert [step.name for step in await app.ref.ask(GetHistory())] == [name]
+
+
+async def test_the_example_rejects_a_plan_whose_steps_would_share_a_name(cluster: Cluster) -> None:
+    system = await cluster.start(1, workflow_travel.setup)
+    await system.ref("trip/1").ask(workflow_travel.Plan(["car", "car"]))
+    with pytest.raises(ApplicationError, match="repeats an item"):
+        await workflow_travel.Trip.result_of(system.ref("trip/1"))
