@@ -101,11 +101,13 @@ class Outcome:
     Attributes:
         value: The result, or `None` after a failure.
         error: The error, or `None` after a success.
+        job_id: If a job has failed, its id.
+        may_have_acted: If a job has failed, whether its step may have had side effects.
     """
 
     value: Any = None
     error: ApplicationError | None = None
-    job_id: str = ""  # This and the next field describe only a failed job.
+    job_id: str = ""
     may_have_acted: bool = False
 
     def unwrap(self) -> Any:
@@ -220,7 +222,7 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
         self.outcomes[position, index] = outcome
         step = self.history[position]
         if outcome.error is not None and step.error is None:
-            step.error = str(outcome.error)
+            step.error = str(outcome.error) or repr(outcome.error)
         if not self.running and not self.groups:
             step.ended_at = ctx.time
             ctx.send_after(0, Resume())
@@ -371,6 +373,8 @@ class Flow:
             raise ValueError(f"the step name {name!r} is used twice; in a loop, name each step after its item")
         if len(self._names) > self._position:
             raise RuntimeError(f"the step {name!r} starts inside another step; take one step at a time")
+        if not isinstance(cast(object, timeout), timedelta | None):
+            raise TypeError(f"the step {name!r} got the duration {timeout!r}; pass a `datetime.timedelta`")
         self._names.add(name)
         step = self._actor.history.get(self._position)
         if step is None:
@@ -395,7 +399,7 @@ class Flow:
         self._actor.outcomes[self._position, 0] = outcome
         step.ended_at = self._ctx.time
         if outcome.error is not None:
-            step.error = str(outcome.error)
+            step.error = str(outcome.error) or repr(outcome.error)
         if self._actor.timer is not None:
             self._actor.timer.cancel()
             self._actor.timer = None
@@ -438,6 +442,8 @@ async def _outcome_of[T](function: Callable[[T], Awaitable[object]], argument: T
     """Await a function and copy its result or error, which the application may still hold and change."""
     try:
         value = await function(argument)
+    except JobFailedError as error:
+        return Outcome(error=deepcopy(error), job_id=error.job_id, may_have_acted=error.may_have_acted)
     except ApplicationError as error:
         return Outcome(error=deepcopy(error))
     return Outcome(deepcopy(value))

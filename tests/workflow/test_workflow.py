@@ -207,6 +207,7 @@ async def test_replays_see_the_original_outcomes(app: Application) -> None:
     ("function", "error"),
     [
         (steps("a a"), "used twice"),
+        (lambda flow: flow.sleep("nap", 5), "pass a `datetime.timedelta`"),
         (lambda flow: flow.once("outer", lambda ctx: flow.job("inner", Work("a"))), "inside another step"),
     ],
 )
@@ -224,6 +225,8 @@ async def test_a_failed_step_says_whether_any_job_acted(
         await app.result()
     assert (caught.value.may_have_acted, str(caught.value.error)) == (may_have_acted, "no")
     assert (await app.ref.ask(GetHistory()))[0].error == "no"
+    outcome = await app.ref.ask(GetOutcome())
+    assert outcome is not None and outcome.may_have_acted == may_have_acted
 
 
 @pytest.mark.parametrize("count", [7, pytest.param(10_000, marks=pytest.mark.slow)])

@@ -160,7 +160,7 @@ class Transaction:
         self._running.pop()
         self.undo_asks(savepoint)
 
-    def savepoint(self) -> int:
+    def new_savepoint(self) -> int:
         """Return a savepoint for `undo_asks`, in the middle of the innermost invocation."""
         return len(self._steps)
 
