@@ -34,7 +34,7 @@ def isolate_application(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     Casty looks for the class of a stored error among all subclasses of `ApplicationError` in the process.
     """
 
-    def imported_subclasses(base: type) -> list[type]:
+    def imported_subclasses(base: type[ApplicationError]) -> list[type]:
         applications = [sys.modules[name] for name in ("errands", "new_errands") if name in sys.modules]
         libraries = [sys.modules[application.Workflow.__module__] for application in applications]
         subclasses: list[type] = type.__subclasses__(base)
