@@ -159,7 +159,7 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
     @staticmethod
     @abstractmethod
     async def run(flow: "Flow") -> R:
-        """Take the workflow's steps, and return its result or raise an `ApplicationError`.
+        """Take the workflow's steps through `flow`, and return its result or raise an `ApplicationError`.
 
         This function is replayed many times. Given the same outcomes, it must take the same steps.
         """
@@ -269,6 +269,10 @@ class Flow:
     async def job[R](self, name: str, job: Job[R]) -> R:
         """Run a job, and return its result.
 
+        Args:
+            name: The name of the step.
+            job: The job to enqueue.
+
         Raises:
             JobFailedError: The job has failed permanently.
         """
@@ -277,6 +281,10 @@ class Flow:
 
     async def jobs[R](self, name: str, jobs: Iterable[Job[R]]) -> list[R]:
         """Run jobs concurrently, wait for all of them, and return their results in the order of `jobs`.
+
+        Args:
+            name: The name of the step.
+            jobs: The jobs to enqueue.
 
         Raises:
             JobFailedError: At least one job has failed permanently.
@@ -305,7 +313,7 @@ class Flow:
         return cast(T | None, outcome.unwrap())
 
     async def sleep(self, name: str, delay: timedelta) -> None:
-        """Wait until `delay` has passed. Messages that arrive meanwhile are kept for later steps."""
+        """Wait in the step `name` until `delay` has passed. Messages are kept for later steps."""
         with self._step(name, "sleep", delay) as step:
             if step.ended_at is None:
                 self._wait_for_deadline(step)
@@ -336,12 +344,12 @@ class Flow:
         return cast(R, outcome.unwrap())
 
     def has_started(self, name: str) -> bool:
-        """Return whether this instance took the step here or earlier. Use it to remove a step in a deploy."""
+        """Return whether this instance took the step `name` here or earlier. Use it to remove a step."""
         stored = self._actor.history.get(self._position)
         return name in self._names or (stored is not None and stored.name == name)
 
     def has_missed(self, name: str) -> bool:
-        """Return whether this instance passed this point without the step. Use it to add a step in a deploy."""
+        """Return whether this instance passed this point without the step `name`. Use it to add a step."""
         return self._position in self._actor.history and not self.has_started(name)
 
     async def _replay(self) -> Outcome:

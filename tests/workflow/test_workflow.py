@@ -21,6 +21,7 @@ from casty.testing import Cluster, expect_failure, run_with_faults
 from casty.workflow import (
     Flow,
     GetHistory,
+    GetOutcome,
     JobFailedError,
     Workflow,
     WorkflowEndedError,
@@ -337,8 +338,8 @@ def test_instances_finish_despite_faults(seed: int) -> None:
             with pytest.raises(JobFailedError, match="no yacht"):
                 await Trip.result_of(trip)
             history = await trip.ask(GetHistory())
-            assert [step.name for step in history][:3] == ["plan", "book 0", "book 1"]
-            assert history[-1].name == "cancel 0"
+            assert [step.name for step in history][:3] == ["plan", "book car", "book yacht"]
+            assert history[-1].name == "cancel car"
 
     run_with_faults(workflow_travel.setup, begin, check, seeds=[seed], seconds=5)
 
