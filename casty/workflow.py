@@ -159,9 +159,12 @@ class Workflow[M, R](ReplicatedActor[M | GetHistory | GetOutcome | Resume | Done
     @staticmethod
     @abstractmethod
     async def run(flow: "Flow") -> R:
-        """Take the workflow's steps through `flow`, and return its result or raise an `ApplicationError`.
+        """Take the workflow's steps, and return its result or raise an `ApplicationError`.
 
         This function is replayed many times. Given the same outcomes, it must take the same steps.
+
+        Args:
+            flow: The object whose methods take the steps.
         """
 
     @classmethod
@@ -313,7 +316,12 @@ class Flow:
         return cast(T | None, outcome.unwrap())
 
     async def sleep(self, name: str, delay: timedelta) -> None:
-        """Wait in the step `name` until `delay` has passed. Messages are kept for later steps."""
+        """Wait for some time. Messages that arrive meanwhile are kept for later steps.
+
+        Args:
+            name: The name of the step.
+            delay: How long to wait from the start of the step.
+        """
         with self._step(name, "sleep", delay) as step:
             if step.ended_at is None:
                 self._wait_for_deadline(step)
@@ -344,12 +352,20 @@ class Flow:
         return cast(R, outcome.unwrap())
 
     def has_started(self, name: str) -> bool:
-        """Return whether this instance took the step `name` here or earlier. Use it to remove a step."""
+        """Return whether this instance took a step here or earlier. Use it to remove a step in a deploy.
+
+        Args:
+            name: The name of the step.
+        """
         stored = self._actor.history.get(self._position)
         return name in self._names or (stored is not None and stored.name == name)
 
     def has_missed(self, name: str) -> bool:
-        """Return whether this instance passed this point without the step `name`. Use it to add a step."""
+        """Return whether this instance passed this point without a step. Use it to add a step in a deploy.
+
+        Args:
+            name: The name of the step.
+        """
         return self._position in self._actor.history and not self.has_started(name)
 
     async def _replay(self) -> Outcome:
