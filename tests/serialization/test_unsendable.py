@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import cProfile
 import dataclasses
 import datetime as dt
 import enum
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -150,6 +152,34 @@ def test_error_gives_the_path_to_the_unsendable_value(value: object, text: str) 
     said = encoding_error(value)
     assert text in said
     assert not said.endswith(".")
+
+
+def cyclic_list() -> list[object]:
+    items: list[object] = []
+    items.append(items)
+    return items
+
+
+@pytest.mark.parametrize("make_fault", [object, lambda: Node(object()), lambda: {"a": "\ud800"}, cyclic_list])
+@pytest.mark.parametrize("position", [0, 255, 256, 700])
+def test_fault_in_a_large_value_is_located(make_fault: Callable[[], object], position: int) -> None:
+    rows: list[object] = [{"id": number} for number in range(700)]
+    rows.insert(position, make_fault())
+    path, _, reason = encoding_error(Node({"before": [0] * 600, "rows": rows})).partition(": ")
+    assert path.startswith(f"Node.next['rows'][{position}]")
+    assert encoding_error(make_fault()).endswith(reason)
+
+
+@pytest.mark.parametrize("depth", [0, 100])
+def test_refusing_a_large_value_does_not_examine_each_part(depth: int) -> None:
+    """The search blocks the event loop. Encoding each part of these rows takes dozens of calls per row."""
+    rows = [{"id": number, "name": "tea"} for number in range(10_000)]
+    value: object = [*rows, object()]
+    for _ in range(depth):
+        value = [value]
+    with cProfile.Profile(builtins=False) as profile:
+        assert "cannot send a value of type object" in encoding_error(value)
+    assert sum(entry.callcount for entry in profile.getstats()) < 2 * len(rows)
 
 
 def test_error_for_a_cyclic_value_truncates_the_path() -> None:
