@@ -597,8 +597,9 @@ decode_map(Decoder *self, Span *from, uint64_t count, int depth)
     PyObject *entries = PyDict_New();
     for (uint64_t i = 0; entries != NULL && i < count; i++) {
         PyObject *key = decode_value(self, from, depth + 1);
-        if (key != NULL && PyUnicode_CheckExact(key)) {
-            PyUnicode_InternInPlace(&key); /* as msgpack does, to save memory */
+        /* Intern keys to save memory, as msgpack does. Before Python 3.12.7, they would never be freed. */
+        if (key != NULL && PyUnicode_CheckExact(key) && Py_Version >= 0x030C0700) {
+            PyUnicode_InternInPlace(&key);
         }
         PyObject *value = key == NULL ? NULL : decode_value(self, from, depth + 1);
         if (value == NULL || add_pair(&entries, key, value) < 0) {

@@ -172,6 +172,16 @@ def test_value_may_change_while_it_is_encoded(case: str) -> None:
     assert received in (build(), value)
 
 
+def test_decoded_dict_keys_are_freed() -> None:
+    """Before Python 3.12.7, interning a key would keep it alive forever."""
+    codec = ValueCodec(TypeRegistry())
+    data = codec.encode({f"unique key {number}": 1 for number in range(5000)})
+    gc.collect()
+    before = sys.getallocatedblocks()
+    codec.decode(data)
+    assert sys.getallocatedblocks() - before < 1000
+
+
 @pytest.mark.slow
 def test_accelerator_leaks_neither_memory_nor_references() -> None:
     target = Target()
