@@ -41,7 +41,8 @@ def construct(actor: Callable[..., Actor[Any]], args: tuple[Any, ...], kwargs: d
     try:
         instance = actor(*args, **kwargs)
     except Exception as exc:
-        raise ActorStartError(f"{line_of(actor)} raised {text_of(exc, repr)}{_hint(exc)}") from exc
+        hint = _hint(exc, actor, args)
+        raise ActorStartError(f"{line_of(actor)} raised {text_of(exc, repr)}{hint}") from exc
     except BaseException as exc:
         if isinstance(exc, (KeyboardInterrupt, SystemExit)):
             raise
@@ -135,8 +136,28 @@ def _no_actor(actor: object, instance: object) -> str:
     return f"{what} returned {line_of(instance)}, whose class does not inherit from Actor"
 
 
-def _hint(exc: Exception) -> str:
-    """Return advice if a constructor failed by using `self.context` too early, or else an empty string."""
+def _hint(exc: Exception, actor: Callable[..., object], args: tuple[Any, ...]) -> str:
+    """Return advice if calling `actor` raised `exc` because of a common mistake, or else an empty string."""
     if isinstance(exc, AttributeError) and exc.name == "context" and isinstance(exc.obj, Actor):
         return ": `self.context` is not available in the constructor; use it in `on_start`"
+    if isinstance(exc, TypeError) and (keyword := _clashing_keyword(actor, args)):
+        return (
+            f": `spawn` uses the keyword `{keyword}` itself, and does not pass it on; "
+            f"give it to the constructor with `spawn(functools.partial(YourActor, {keyword}=...))`"
+        )
     return ""
+
+
+def _clashing_keyword(actor: Callable[..., object], args: tuple[Any, ...]) -> str | None:
+    """Return one of `spawn`'s own keywords that `actor` requires and `args` does not supply, or None."""
+    try:
+        signature = signature_of(actor)
+        supplied = signature.bind_partial(*args).arguments
+    except (TypeError, ValueError):  # there are too many arguments, or `actor` has no signature
+        return None
+    for name, parameter in signature.parameters.items():
+        is_keyword = parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+        is_missing = parameter.default is parameter.empty and name not in supplied
+        if name in ("name", "supervision") and is_keyword and is_missing:
+            return name
+    return None

@@ -7,13 +7,14 @@ import threading
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 import pytest
 
 from casty.actor import Actor, ActorRef, Context, Terminated
 from casty.base import _protocol
-from casty.errors import ActorNotFoundError, ActorStoppedError, NameTakenError
+from casty.errors import ActorNotFoundError, ActorStartError, ActorStoppedError, NameTakenError
 from casty.runtime.registry import NAME_BYTES_MAX
 from casty.system import ActorSystem, check_class
 from tests.support import run
@@ -54,6 +55,22 @@ async def test_actor_name_must_be_unique() -> None:
         await system.stop(first)
         await system.spawn(Echo, name="a")
     assert issubclass(NameTakenError, ValueError)
+
+
+async def test_spawn_explains_that_its_own_keywords_do_not_reach_the_constructor(system: ActorSystem) -> None:
+    class Employee(Echo):
+        def __init__(self, name: str, supervision: str, age: int) -> None: ...
+
+    with pytest.raises(ActorStartError, match="`spawn` uses the keyword `name` itself"):
+        await system.spawn(Employee, name="alice")
+    with pytest.raises(ActorStartError, match="`spawn` uses the keyword `supervision` itself"):
+        await system.spawn(Employee, "alice", supervision=None)
+
+    advised = partial(Employee, name="alice", supervision="weekly")
+    with pytest.raises(ActorStartError, match="'age'") as unrelated:
+        await system.spawn(advised, name="alice")
+    assert "uses the keyword" not in str(unrelated.value)
+    await system.spawn(advised, name="alice", age=30)
 
 
 async def test_two_spawns_at_once_cannot_share_a_name(system: ActorSystem) -> None:
