@@ -72,6 +72,24 @@ def test_an_error_in_hex_text_is_shown_with_its_place() -> None:
     assert "tcpdump -w" in packet.expected
 
 
+@pytest.mark.parametrize(
+    "summary",
+    [
+        pytest.param("02:57:18.265064 IP 127.0.0.1.34218 > 127.0.0.1.45473: tcp 0\n", id="-qX"),
+        pytest.param(
+            "IP (tos 0x0, ttl 64, id 45819, offset 0, flags [DF], proto TCP (6), length 60)\n"
+            "    127.0.0.1.34218 > 127.0.0.1.45473: tcp 0\n",
+            id="-qtvX",
+        ),
+    ],
+)
+def test_text_from_tcpdump_gets_the_advice_to_save_a_capture(summary: str) -> None:
+    """The text is how tcpdump 4.99 starts to print `data/live-tcpdump.pcap`."""
+    text = summary + "\t0x0000:  4500 003c b2fb 4000 4006 89be 7f00 0001  E..<..@.@.......\n"
+    [bad_region] = bad_regions(events(text.encode()))
+    assert "tcpdump -w" in bad_region.expected
+
+
 def test_a_stream_of_frames_is_read() -> None:
     """Raw frames are detected automatically. A leading unknown frame type is accepted if the format
     is given.

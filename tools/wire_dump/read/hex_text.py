@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 LINE_BYTES_MAX: Final = 1 << 20
@@ -19,6 +20,10 @@ _EXPLAINED: Final = re.compile(rf"\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*)(?: {{2,}}
 """A line of plain hex, optionally annotated as in the specification (`0c 00 02   type 12`)."""
 _OFFSET_ALONE: Final = re.compile(r"[0-9A-Fa-f]{6,16}\s*")
 _TCPDUMP: Final = re.compile(r"\s*0x[0-9a-f]{4}:")
+"""A line of a packet's bytes from `tcpdump -x` or `-X`."""
+_TCPDUMP_LOOKAHEAD: Final = 8
+"""How many lines to search for `_TCPDUMP` after an error. tcpdump first prints its banner and a summary."""
+_TCPDUMP_ADVICE: Final = "frames, not packets of tcpdump -x or -X; save a capture with tcpdump -w"
 
 
 class NotHex(NamedTuple):
@@ -33,14 +38,13 @@ class NotHex(NamedTuple):
 def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
     """Yield the bytes of each line. Stop with a `NotHex` at the first line that is not hex."""
     canonical = False
-    for number, raw in enumerate(lines, 1):
-        text = raw.decode("utf-8", "replace").rstrip("\r\n")
+    texts = (raw.decode("utf-8", "replace").rstrip("\r\n") for raw in lines)
+    for number, text in enumerate(texts, 1):
         bare = text.partition("#")[0] if "|" not in text and ">" not in text else text
         if not bare.strip() or bare.strip() == "*":
             continue
         if _TCPDUMP.match(bare):
-            expected = "frames, not packets of tcpdump -x; save a capture with tcpdump -w"
-            yield NotHex(number, 0, text, expected)
+            yield NotHex(number, 0, text, _TCPDUMP_ADVICE)
             return
         if (match := _CANONICAL.fullmatch(bare)) is not None:
             canonical = True
@@ -49,7 +53,10 @@ def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
         else:
             match = _NUMBERED.fullmatch(bare) or _EXPLAINED.fullmatch(_strip_punctuation(bare))
         if match is None:
-            yield NotHex(number, _first_wrong(bare), text, "pairs of hex digits")
+            if any(_TCPDUMP.match(following) for following in islice(texts, _TCPDUMP_LOOKAHEAD)):
+                yield NotHex(number, 0, text, _TCPDUMP_ADVICE)
+            else:
+                yield NotHex(number, _first_wrong(bare), text, "pairs of hex digits")
             return
         yield bytes.fromhex(match["hex"] or "")
 

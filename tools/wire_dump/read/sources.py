@@ -30,6 +30,7 @@ from wire_dump.read.traces import Clock, from_trace
 _PCAPNG: Final = b"\x0a\x0d\x0d\x0a"
 _HEX_TEXT: Final = re.compile(rb"[\t\n\r\x20-\x7e\x80-\xff]*")
 _HEX_START: Final = re.compile(rb"(?:\s|#[^\n]*\n)*(?:0[xX]|\\x)?[0-9A-Fa-f]{2}")
+_TCPDUMP_TEXT: Final = b"\n\t0x0000:"  # `read_hex` explains what to use instead of `tcpdump -X`
 
 
 class Kind(StrEnum):
@@ -54,7 +55,7 @@ def kind_of(start: bytes) -> Kind:
         return Kind.PCAPNG
     if start.lstrip()[:1] == b"{" and b'"casty-trace"' in start:
         return Kind.TRACE
-    if _HEX_TEXT.fullmatch(start) and _HEX_START.match(start):
+    if _HEX_TEXT.fullmatch(start) and (_HEX_START.match(start) or _TCPDUMP_TEXT in start):
         return Kind.HEX
     return Kind.RAW
 
