@@ -19,17 +19,23 @@ from zlib import crc32
 SOURCE = Path("casty/serialization/_speedups.c")
 """Relative to the project's root, where build hooks run. An absolute path could end up in the binary."""
 
+WHEEL_MODULE = "_speedups"
+"""The binary's module name in a wheel, which has no source to compute a checksum from."""
+
 
 def module_name(source: Path) -> str:
-    """Return the name under which `casty.serialization.speedups` looks for the binary of this source."""
+    """Return the name under which `speedups.py` looks for this source's binary in a checkout."""
     return f"_speedups_{crc32(source.read_bytes()):08x}"
 
 
-def compile_speedups(source: Path, folder: Path, flags: Sequence[str] = ()) -> Path:
-    """Compile `source` into `folder` with extra compiler and linker flags, and return the binary's path."""
+def compile_speedups(source: Path, folder: Path, flags: Sequence[str] = (), *, name: str | None = None) -> Path:
+    """Compile `source` into `folder` with extra compiler and linker flags, and return the binary's path.
+
+    `name` is the module's name, and defaults to `module_name(source)`.
+    """
     from setuptools import Distribution, Extension
 
-    name = module_name(source)
+    name = name or module_name(source)
     # Debugging information contains paths, which would make two builds differ.
     default_flags = [] if sys.platform == "win32" else ["-g0"]
     extension = Extension(
@@ -48,15 +54,15 @@ def compile_speedups(source: Path, folder: Path, flags: Sequence[str] = ()) -> P
     return Path(binary)
 
 
-def try_to_compile(folder: Path) -> Path | None:
-    """Compile `SOURCE` into `folder` and return the binary's path, or print why not and return None."""
+def try_to_compile(folder: Path, name: str) -> Path | None:
+    """Compile `SOURCE` into `folder` as module `name` and return its path, or print why not and return None."""
     if os.environ.get("CASTY_NO_SPEEDUPS", "0") not in ("", "0"):
         reason = "CASTY_NO_SPEEDUPS is set"
     elif sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
         reason = "it needs CPython with the GIL"
     else:
         try:
-            return compile_speedups(SOURCE, folder)
+            return compile_speedups(SOURCE, folder, name=name)
         except Exception as error:  # the class depends on the platform and the version of setuptools
             reason = f"it needs a C compiler and Python's header files ({error})"
     print(
@@ -77,7 +83,7 @@ def build_in_place() -> None:
 
     # Rename within one file system, because overwriting a binary would crash the processes that have loaded it.
     with tempfile.TemporaryDirectory(prefix=".build-", dir=SOURCE.parent) as folder:
-        if binary := try_to_compile(Path(folder)):
+        if binary := try_to_compile(Path(folder), current):
             binary.replace(SOURCE.with_name(binary.name))
 
 
@@ -92,7 +98,7 @@ def get_build_hook() -> type:
             self._folder = Path(tempfile.mkdtemp())
             if version == "editable":
                 build_in_place()
-            elif binary := try_to_compile(self._folder):
+            elif binary := try_to_compile(self._folder, WHEEL_MODULE):
                 build_data["force_include"][str(binary)] = SOURCE.with_name(binary.name).as_posix()
                 build_data["pure_python"] = False
                 build_data["infer_tag"] = True

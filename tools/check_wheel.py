@@ -15,7 +15,7 @@ import zipfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from build_speedups import SOURCE, module_name
+from build_speedups import SOURCE, WHEEL_MODULE
 from check_tutorial import follow
 
 from casty import __version__
@@ -26,8 +26,8 @@ ROOT = Path(__file__).resolve().parent.parent
 BUILD = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check")
 HIDDEN_VARIABLES = ("PYTHONPATH", "VIRTUAL_ENV", "CASTY_NO_SPEEDUPS")
 
-ACCELERATOR = SOURCE.with_name(module_name(ROOT / SOURCE) + sysconfig.get_config_var("EXT_SUFFIX")).as_posix()
-LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html", SOURCE.as_posix(), ACCELERATOR)
+ACCELERATOR = SOURCE.with_name(WHEEL_MODULE + sysconfig.get_config_var("EXT_SUFFIX")).as_posix()
+LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html", ACCELERATOR)
 SUITE_DATA = (
     "conformance/certificates/authority.pem",
     "conformance/javascript/node.mjs",
@@ -118,7 +118,7 @@ def check_contents(wheel: Path, packages: set[str], data: Iterable[str]) -> None
 
 
 def check_library_contents(wheel: Path) -> None:
-    """Check that the library's wheel has only modules and `LIBRARY_DATA`, and thus no keys or vectors."""
+    """Check that the library's wheel has only modules and `LIBRARY_DATA`: no keys, vectors or C source."""
     if wheel.name.endswith("-none-any.whl"):
         sys.exit(f"{wheel.name} has no accelerator; this check needs a C compiler and Python's header files")
     check_contents(wheel, {"casty"}, LIBRARY_DATA)

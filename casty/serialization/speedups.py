@@ -9,9 +9,10 @@ A *plan* describes a plain dataclass, so that the accelerator can read or set it
 type, such as a set, an enum or a pydantic model, it calls the Python function for just that type. It declines a
 class with a converter, a validator or a `__post_init__`, because starting over would run that code twice.
 
-The binary is built on installation if there is a compiler (see `tools/build_speedups.py`). Its name contains a
-checksum of the source, so a binary that was built from another version is never found. Set the environment
-variable CASTY_NO_SPEEDUPS=1 to turn it off.
+The binary is built on installation if there is a compiler (see `tools/build_speedups.py`). A wheel contains
+the binary as `_speedups`, and no C source. In a checkout, the binary's name also has a checksum of the source,
+so one that was built from another version is never found. Set the environment variable CASTY_NO_SPEEDUPS=1 to
+turn the accelerator off.
 """
 
 from __future__ import annotations
@@ -58,14 +59,26 @@ def _checkpoint() -> None:
     """Do nothing. The accelerator calls this regularly, so that signals, threads and the time limit can act."""
 
 
+def _import_binary() -> Any:
+    """Import the binary that matches a checkout's C source, or the wheel's binary if there is no source."""
+    path = os.path.join(os.path.dirname(__file__), "_speedups.c")
+    if os.path.exists(path):
+        with open(path, "rb") as source:
+            checksum = crc32(source.read())
+        return import_module(f"casty.serialization._speedups_{checksum:08x}")
+
+    # Bundlers such as PyInstaller find a module only if an import statement names it.
+    import casty.serialization._speedups as binary  # type: ignore[import-not-found]  # pyright: ignore[reportMissingImports]
+
+    return binary
+
+
 def _load() -> Any:
     """Return the compiled module, or None if it is turned off or was not built from the current source."""
     if os.environ.get("CASTY_NO_SPEEDUPS", "0") not in ("", "0"):
         return None
     try:
-        with open(os.path.join(os.path.dirname(__file__), "_speedups.c"), "rb") as source:
-            checksum = crc32(source.read())
-        module = import_module(f"casty.serialization._speedups_{checksum:08x}")
+        module = _import_binary()
     except (ImportError, OSError):
         return None
     module.configure(Decimal, ENCODERS[Decimal][1], _checkpoint)

@@ -60,3 +60,14 @@ def test_binary_is_not_loaded_if_it_is_turned_off_or_stale(tmp_path: Path) -> No
     with (tmp_path / SOURCE).open("a", encoding="utf-8") as source:
         source.write("/* another version */\n")
     assert not is_active(no_speedups="0")
+
+    # A module with the name that wheels use is no substitute for the stale binary.
+    wheel_module = (tmp_path / SOURCE).with_suffix(".py")
+    wheel_module.write_text("def configure(*arguments): ...\n", encoding="utf-8")
+    assert not is_active(no_speedups="0")
+
+    # Without the source, only that module is loaded.
+    (tmp_path / SOURCE).unlink()
+    assert is_active(no_speedups="0")
+    wheel_module.unlink()
+    assert not is_active(no_speedups="0")
