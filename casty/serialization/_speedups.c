@@ -899,6 +899,8 @@ typedef struct {
     Py_ssize_t size;
     Py_ssize_t capacity;
     unsigned steps;
+    int ancestor_count;
+    PyObject *ancestors[NESTING_MAX + 1]; /* the values that enclose the current one; only compared */
     uint8_t initial[1024];
 } Encoder;
 
@@ -1252,6 +1254,35 @@ encode_extension(Encoder *self, PyObject *value, int depth)
     return status < 0 ? -1 : wrap_in_extension(self, start, EXT_DATACLASS);
 }
 
+/* Write a value that may contain others.
+ *
+ * A cycle raises RecursionError, which Python then explains. If it were declined, msgpack would repeat the
+ * cycle's contents a thousand times before it fails.
+ */
+static int
+encode_compound(Encoder *self, PyObject *value, int depth)
+{
+    for (int i = 0; i < self->ancestor_count; i++) {
+        if (self->ancestors[i] == value) {
+            PyErr_SetNone(PyExc_RecursionError);
+            return -1;
+        }
+    }
+    self->ancestors[self->ancestor_count++] = value; /* within bounds: each ancestor has added to `depth` */
+    int status;
+    if (PyList_CheckExact(value)) {
+        status = encode_items(self, value, depth);
+    }
+    else if (PyDict_CheckExact(value)) {
+        status = encode_map(self, value, depth);
+    }
+    else {
+        status = encode_extension(self, value, depth);
+    }
+    self->ancestor_count--;
+    return status;
+}
+
 /* Write any value. Classes are compared exactly, because a subclass must not arrive as its base. */
 static int
 encode_value(Encoder *self, PyObject *value, int depth)
@@ -1279,13 +1310,7 @@ encode_value(Encoder *self, PyObject *value, int depth)
     if (PyBytes_CheckExact(value)) {
         return put_length(self, 0xC4, PyBytes_GET_SIZE(value)) < 0 ? -1 : put_span(self, span_of(value));
     }
-    if (PyList_CheckExact(value)) {
-        return encode_items(self, value, depth);
-    }
-    if (PyDict_CheckExact(value)) {
-        return encode_map(self, value, depth);
-    }
-    return encode_extension(self, value, depth);
+    return encode_compound(self, value, depth);
 }
 
 /* ------------------------------------------------------------------------------------------- entry points */
@@ -1311,6 +1336,7 @@ encode(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
     self.data = self.initial;
     self.size = 0;
     self.capacity = sizeof(self.initial);
+    self.ancestor_count = 0;
     self.steps = 0;
     PyObject *data = NULL;
     if (encode_value(&self, args[0], 0) == 0) {

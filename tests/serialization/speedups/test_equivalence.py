@@ -199,3 +199,23 @@ def test_accelerator_leaks_neither_memory_nor_references() -> None:
     growth = [(after[0] - before[0], after[1] - before[1]) for before, after in pairwise(counts)]
     assert min(blocks for blocks, _ in growth) <= 10, growth
     assert min(references for _, references in growth) <= 0, growth
+
+
+def test_contents_of_a_cycle_are_not_encoded_again_and_again() -> None:
+    """A value that merely occurs twice is not a cycle."""
+    seen: list[object] = []
+
+    def ref_parts(value: object) -> Ref:
+        seen.append(value)
+        return TRIGGER
+
+    codec = ValueCodec(TypeRegistry(), ref_parts=ref_parts, make_ref=Ref)
+    rows = [TRIGGER] * 1000
+    value: dict[str, object] = {"rows": rows, "again": rows}
+    for _ in range(2):  # the accelerator declines the first value of each class
+        assert codec.decode(codec.encode(value)) == value
+    value["parent"] = value
+    seen.clear()
+    with pytest.raises(SerializationError, match=r"dict\['parent'\]: .* contains itself"):
+        codec.encode(value)
+    assert len(seen) <= 2 * len(rows)
