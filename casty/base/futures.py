@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 
@@ -28,3 +29,15 @@ def settle(key: object, outcome: object) -> None:
         fail(future, outcome)
     else:
         future.set_result(outcome)
+
+
+async def result_or_error[T](work: Callable[[], Awaitable[T]]) -> T | Exception:
+    """Await `work()`, and return its result or the exception that it raised.
+
+    Use this for a task whose creator handles its failure. Error trackers such as Sentry install a task factory
+    that reports every exception that leaves a task as unhandled.
+    """
+    try:
+        return await work()
+    except Exception as error:
+        return error

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import chain, count, zip_longest
 from typing import Any, cast
 
+from casty.base.futures import result_or_error
 from casty.base.threads import run_in_thread
 from casty.node.address import Address
 
@@ -193,21 +194,24 @@ async def first_of[T](
     informative error: a TLS error if there is one, otherwise the first.
     """
     waiting = list(reversed(list(attempts)))
-    running: list[asyncio.Task[T]] = []
+    running: list[asyncio.Task[T | Exception]] = []
     errors: list[OSError] = []
     won: list[T] = []
     try:
         while waiting or running:
             if waiting:
-                running.append(asyncio.create_task(waiting.pop()()))
+                running.append(asyncio.create_task(result_or_error(waiting.pop())))
             await asyncio.wait(running, timeout=delay if waiting else None, return_when=asyncio.FIRST_COMPLETED)
             while not won and any(task.done() for task in running):
                 task = next(task for task in running if task.done())
                 running.remove(task)
-                try:
-                    won.append(task.result())
-                except OSError as error:
-                    errors.append(error)
+                outcome = task.result()
+                if isinstance(outcome, OSError):
+                    errors.append(outcome)
+                elif isinstance(outcome, Exception):
+                    raise outcome
+                else:
+                    won.append(outcome)
             if won:
                 return won[0]
     finally:
@@ -226,10 +230,12 @@ async def first_of[T](
     raise min(errors, key=_error_rank, default=OSError("the host name did not resolve to any address"))
 
 
-def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T]) -> None:
+def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T | Exception]) -> None:
     """Dispose of the result of an attempt that succeeded despite being cancelled."""
     if not attempt.cancelled() and attempt.exception() is None:
-        discard(attempt.result())
+        outcome = attempt.result()
+        if not isinstance(outcome, Exception):
+            discard(outcome)
 
 
 def _error_rank(error: OSError) -> int:

@@ -11,6 +11,8 @@ from casty.remote.lookup import Search
 from casty.testing import Cluster
 from casty.types import Lease
 
+pytestmark = pytest.mark.usefixtures("no_task_errors")
+
 
 @pytest.mark.extended
 async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) -> None:

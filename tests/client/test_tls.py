@@ -13,7 +13,7 @@ from tests.client.actors import Add, Counter, setup
 from tests.cluster.harness import CLUSTER, node
 from tests.support.tls import authority
 
-pytestmark = pytest.mark.real_time
+pytestmark = [pytest.mark.real_time, pytest.mark.usefixtures("no_task_errors")]
 
 
 @pytest.mark.extended

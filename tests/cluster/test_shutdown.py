@@ -31,7 +31,7 @@ from tests.network.inside import mesh_of, node_of
 from tests.remote.inside import messaging_of
 from tests.support.peers import Listener, congested, peer_of
 
-pytestmark = pytest.mark.event_loops
+pytestmark = [pytest.mark.event_loops, pytest.mark.usefixtures("no_task_errors")]
 
 
 class Asker(Actor[Any]):
@@ -61,7 +61,9 @@ async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
             await b.spawn(Echo)
 
 
-async def test_a_failed_step_does_not_skip_the_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_step_does_not_skip_the_later_ones(
+    no_task_errors: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """[ACTOR-26] The actors still stop before the connections close, and `shutdown` raises the error."""
 
     async def fail(host: RaftHost) -> None:
@@ -81,6 +83,7 @@ async def test_a_failed_step_does_not_skip_the_later_ones(monkeypatch: pytest.Mo
                 await run_and_stop()
         assert heard == [0]
         await until(lambda: not a.peers)
+    no_task_errors.clear()  # an error tracker should report a shutdown step that fails
 
 
 @pytest.mark.extended

@@ -19,6 +19,8 @@ from tests.cluster.harness import client, free_port, meshed, until, within
 from tests.network.unreachable import black_hole, fake_dns, listening
 from tests.support.tls import Authority, authority, wait_for_failed_dials
 
+pytestmark = pytest.mark.usefixtures("no_task_errors")
+
 on_linux = pytest.mark.needs("loopback")
 
 

@@ -34,6 +34,8 @@ from tests.raft_host.inside import core_of, raft_host_of
 from tests.support.peers import Listener, frame, peer_of
 from tests.support.servers import StreamServer
 
+pytestmark = pytest.mark.usefixtures("no_task_errors")
+
 
 def unused_address() -> str:
     """Return an address at which nothing listens."""

@@ -29,7 +29,7 @@ from tests.support.tls import (
     wait_for_failed_dials,
 )
 
-pytestmark = pytest.mark.event_loops
+pytestmark = [pytest.mark.event_loops, pytest.mark.usefixtures("no_task_errors")]
 
 
 def unverified_context(tls: TLS) -> ssl.SSLContext:

@@ -9,7 +9,7 @@ from random import Random
 from typing import Final
 
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, safe_exception, text_of
-from casty.base.futures import fail, resolve, settle
+from casty.base.futures import fail, resolve, result_or_error, settle
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import CastyError, SystemStoppedError
@@ -121,7 +121,7 @@ class Snapshotter:
         self._log = LimitedLogger(logger)
         self._wanted: asyncio.Future[bool] | None = None
         self._wanted_since = 0.0
-        self._saving: asyncio.Task[bool] | None = None
+        self._saving: asyncio.Task[bool | Exception] | None = None
         self._data: SnapshotData | None = None
         self._ended: CastyError | None = None
 
@@ -258,7 +258,7 @@ class Snapshotter:
                 resolve(wanted, False)
             else:
                 self._data = data
-                self._saving = asyncio.ensure_future(self._save_state(index, data))
+                self._saving = asyncio.create_task(result_or_error(partial(self._save_state, index, data)))
                 self._saving.add_done_callback(partial(self._saved, wanted))
         self._wanted = None
 
@@ -268,7 +268,7 @@ class Snapshotter:
             self._schedule.record(index, data.size)
         return is_saved
 
-    def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
+    def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool | Exception]) -> None:
         if saving is self._saving:
             self._data = None
             self._wanted_since = saving.get_loop().time()
@@ -276,8 +276,10 @@ class Snapshotter:
             fail(wanted, self._interruption())
         elif (error := saving.exception()) is not None:
             fail(wanted, error)
+        elif isinstance(outcome := saving.result(), Exception):
+            fail(wanted, outcome)
         else:
-            resolve(wanted, saving.result())
+            resolve(wanted, outcome)
         self._wake()  # another snapshot may be due
 
     def _interruption(self) -> CastyError:

@@ -14,6 +14,8 @@ from tests.cluster.harness import until, within
 from tests.raft_host.appliers import bench
 from tests.support import thread_event
 
+pytestmark = pytest.mark.usefixtures("no_task_errors")
+
 
 async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
     """SNAP-6: After the restore, `last_applied` is the snapshot's index."""
