@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from asyncio import current_task
 
 import pytest
 
@@ -28,3 +29,26 @@ async def test_a_handler_that_yields_is_closed_before_the_loop_is_restored() -> 
 async def test_a_handler_that_returns_a_future_is_rejected() -> None:
     with pytest.raises(TypeError, match="must be async, but returned Future"):
         run_without_await(asyncio.Future[None]())
+
+
+async def test_an_attribute_named_current_task_does_not_change_a_handlers_error() -> None:
+    class Robot:
+        current_task = "fly"
+
+        async def receive(self) -> None:
+            raise asyncio.InvalidStateError(self.current_task)
+
+    with pytest.raises(asyncio.InvalidStateError):
+        run_without_await(Robot().receive())
+
+
+async def test_code_that_fails_without_a_current_task_is_told_not_to_wait() -> None:
+    async def through_the_module() -> None:
+        raise LookupError(asyncio.current_task())
+
+    async def through_an_imported_name() -> None:
+        raise LookupError(current_task())
+
+    for receive in (through_the_module, through_an_imported_name):
+        with pytest.raises(RuntimeError, match="must not wait"):
+            run_without_await(receive())
