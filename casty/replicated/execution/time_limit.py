@@ -14,6 +14,9 @@ every platform (macOS has no `pthread_getcpuclockid`). So the watchdog thread on
 `sys.monitoring`, and at its next call or jump the loop's thread decides whether the transaction is late.
 
 The time that a paged store waits for the disk is left out as well, because user code cannot control it.
+
+A process has only one alarm timer. While the application's own `signal.alarm` is pending, the limit leaves the
+timer alone and relies on `sys.monitoring`. That alarm still terminates the process, as it would without Casty.
 """
 
 from __future__ import annotations
@@ -131,16 +134,20 @@ class TimeLimit(SliceObserver):
         self._alarmed_at = (0, 0)
         """The frame and the instruction at the last alarm."""
         self._handler = self._on_alarm
+        self._process_id = 0
+        self._was_last_to_set_timer = False
+        """Whether an alarm between slices may be a late one from this limit, rather than the application's."""
         self._is_handling_alarm = False
         self._has_alarm = self._is_armed = self._ends_process = False
         self._tool_id: int | None = None
         self._lock = threading.RLock()
 
     def start(self) -> None:
-        """Install the SIGALRM handler, unless the application has its own. Call this in the event loop."""
+        """Install the SIGALRM handler, unless the application uses the signal. Call this in the event loop."""
         self._thread_id = threading.get_ident()
+        self._process_id = os.getpid()
         is_main = threading.current_thread() is threading.main_thread()
-        wants_alarm = self.seconds and is_main
+        wants_alarm = self.seconds and is_main and not _is_application_alarm_pending()
         if sys.platform != "win32" and wants_alarm and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
             signal.signal(signal.SIGALRM, self._handler)
             self._has_alarm = True
@@ -167,8 +174,16 @@ class TimeLimit(SliceObserver):
             self._alarm_meter = _Meter(cpu)
             self._watchdog_meter = _Meter(cpu)
         if sys.platform != "win32":
-            self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
+            may_set_timer = self._has_alarm and not self._yield_to_application_alarm()
+            self._is_armed = may_set_timer and signal.getsignal(signal.SIGALRM) is self._handler
         self._set_timers()
+
+    def _yield_to_application_alarm(self) -> bool:
+        """Return whether the application has an alarm pending. If so, treat the next SIGALRM as that alarm."""
+        is_pending = _is_application_alarm_pending()
+        if is_pending:
+            self._was_last_to_set_timer = False
+        return is_pending
 
     def _set_timers(self, *, is_importing: bool = False) -> None:
         if sys.platform != "win32" and self._is_armed:
@@ -189,6 +204,7 @@ class TimeLimit(SliceObserver):
     def slice_ends(self) -> None:
         self._slice += 1
         if sys.platform != "win32" and self._is_armed:
+            self._was_last_to_set_timer = True
             self._is_armed = False
             signal.setitimer(signal.ITIMER_REAL, 0)
         if sys.platform != "win32" and self._ends_process:
@@ -216,6 +232,7 @@ class TimeLimit(SliceObserver):
         Returns:
             Whether a transaction under this limit has been running since the previous call.
         """
+        self._yield_to_application_alarm()  # an idle node begins no slice that would notice the alarm
         meter = self._watchdog_meter
         present = self._slice
         is_same = self._is_running and present == self._seen_slice
@@ -242,6 +259,10 @@ class TimeLimit(SliceObserver):
         return True
 
     def _on_alarm(self, number: int, frame: FrameType | None) -> None:
+        is_forked_child = os.getpid() != self._process_id  # it inherits the handler, but not the timer
+        if is_forked_child or not (self._is_armed or self._was_last_to_set_timer):
+            self._take_default_action(number)
+            return
         # Ignore an alarm that interrupts this handler, which can happen if the process stalls. Otherwise both
         # calls could claim a `sys.monitoring` tool id, and one of the ids would leak.
         if not self._is_armed or frame is None or self._is_handling_alarm:
@@ -264,6 +285,12 @@ class TimeLimit(SliceObserver):
                 self.interrupt(frame, is_busy=before == self._alarmed_at)
         finally:
             self._is_handling_alarm = False
+
+    def _take_default_action(self, number: int) -> None:
+        """Let the application's alarm terminate the process, unless its own handler has called this one."""
+        if signal.getsignal(number) is self._handler:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
 
     def _check(self, meter: _Meter) -> None:
         """Decide whether the transaction has exceeded the limit. Must be called in the loop's thread."""
@@ -335,6 +362,14 @@ class TimeLimit(SliceObserver):
             if tool_id is not None:
                 sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)
                 sys.monitoring.free_tool_id(tool_id)
+
+
+def _is_application_alarm_pending() -> bool:
+    """Return whether the alarm timer is set to fire once. `TimeLimit` only ever sets it to repeat."""
+    seconds_left = interval = 0.0
+    if sys.platform != "win32":
+        seconds_left, interval = signal.getitimer(signal.ITIMER_REAL)
+    return seconds_left > 0 and interval == 0
 
 
 def _is_in_import(frame: FrameType | None) -> bool:

@@ -13,6 +13,7 @@ import queue
 import re
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -567,3 +568,59 @@ def test_a_late_probe_does_not_interrupt_the_next_slice(monkeypatch: pytest.Monk
 
     run_slice(limit, check_slow_slice)
     assert finished == ["quick"]
+
+
+ALARM_PROGRAM = """
+import os, signal, sys
+from casty.replicated.execution.time_limit import TimeLimit
+
+limit = TimeLimit(100)
+start = limit.start
+
+def transact():
+    limit.slice_begins()
+    limit.slice_ends()
+
+def watch():
+    limit.look(0.1)
+
+def set_alarm():
+    signal.alarm(1000)
+
+def expire():
+    assert signal.alarm(0) > 100, "the alarm was canceled or replaced"
+    deliver()
+
+def deliver():
+    signal.raise_signal(signal.SIGALRM)
+
+def chain():
+    previous = signal.signal(signal.SIGALRM, lambda *arguments: previous(*arguments))
+
+def fork():
+    if os.fork():
+        _, status = os.wait()
+        sys.exit(os.WTERMSIG(status))
+
+for step in sys.argv[1:]:
+    globals()[step]()
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.platforms("linux", "darwin", reason="needs SIGALRM")
+@pytest.mark.parametrize(
+    ("steps", "is_terminated"),
+    [
+        ("set_alarm start transact expire", True),
+        ("start set_alarm expire", True),
+        ("start transact set_alarm transact expire", True),
+        ("start transact set_alarm watch expire", True),
+        ("start transact fork set_alarm expire", True),
+        ("start transact watch deliver", False),  # the limit's own alarm arrives late
+        ("start chain set_alarm expire", False),
+    ],
+)
+def test_only_the_applications_unhandled_alarm_terminates_the_process(steps: str, is_terminated: bool) -> None:
+    result = subprocess.run([sys.executable, "-c", ALARM_PROGRAM, *steps.split()], check=False, timeout=BOUND)
+    assert abs(result.returncode) == (signal.Signals["SIGALRM"] if is_terminated else 0)
