@@ -14,12 +14,13 @@ from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
+from casty.base.frozen_dates import unpatched
 from casty.errors import SerializationError
 from casty.serialization.dataclass_codec import DataclassCodec, EnumCodec
 from casty.serialization.migration import has_migrate
 
 _IMMUTABLE: Final[frozenset[type]] = frozenset(
-    {NoneType, bool, int, float, bytes, Decimal, UUID, date, timedelta}
+    {NoneType, bool, int, float, bytes, Decimal, UUID, unpatched(date), timedelta}
 )
 """The immutable types whose every value survives encoding, and can therefore be shared."""
 

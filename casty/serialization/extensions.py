@@ -21,6 +21,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from casty.base import _protocol as p
+from casty.base.frozen_dates import unpatched
 from casty.base.text import clipped, shown, text_of
 from casty.serialization.keys import check_keys
 from casty.serialization.packing import has_form, is_array, is_map
@@ -151,7 +152,9 @@ def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:
     return make
 
 
-_to_any_datetime: Final = _to_moment(datetime)
+_to_any_datetime: Final = _to_moment(unpatched(datetime))
+_parse_datetime: Final = unpatched(datetime).fromisoformat
+_parse_date: Final = unpatched(date).fromisoformat
 _USUAL_DATETIME: Final = re.compile(r"\d{4}-\d\d-\d\dT(?!24)\d\d:\d\d:\d\d\.\d{6}(?:\+00:00)?", re.ASCII)
 
 
@@ -161,7 +164,7 @@ def _to_datetime(body: object) -> datetime:
     A pattern proves this for naive and UTC datetimes, which is faster than encoding the result again.
     """
     if has_form(body, [(str, int, NoneType)]) and not body[1] and _USUAL_DATETIME.fullmatch(body[0]):
-        return datetime.fromisoformat(body[0])
+        return _parse_datetime(body[0])
     return _to_any_datetime(body)
 
 
@@ -187,7 +190,7 @@ def _zone(key: str) -> ZoneInfo:
 
 
 def _to_date(body: object) -> date:
-    made = date.fromisoformat(_text(body))
+    made = _parse_date(_text(body))
     return _require_canonical(made, made.isoformat(), body)
 
 
@@ -232,8 +235,8 @@ def _to_complex(body: object) -> complex:
 
 ENCODERS: Final[Mapping[type, tuple[int, Callable[[Any], Any]]]] = MappingProxyType(
     {
-        datetime: (p.EXT_DATETIME, _moment_body),
-        date: (p.EXT_DATE, date.isoformat),
+        unpatched(datetime): (p.EXT_DATETIME, _moment_body),
+        unpatched(date): (p.EXT_DATE, date.isoformat),
         time: (p.EXT_TIME, _moment_body),
         timedelta: (p.EXT_TIMEDELTA, _timedelta_body),
         Decimal: (p.EXT_DECIMAL, _DECIMALS.to_sci_string),

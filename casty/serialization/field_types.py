@@ -14,6 +14,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, TypeAliasType
 
 from casty.base.annotations import value_of
+from casty.base.frozen_dates import unpatched
 from casty.serialization.dataclass_codec import DataclassCodec, is_sendable_class
 from casty.serialization.extensions import COLLECTIONS, ENCODERS
 from casty.serialization.record_codecs import ConvertedCodec
@@ -76,6 +77,8 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
         cls = NoneType
     elif typing.is_typeddict(origin):
         cls = dict
+    elif isinstance(origin, type):
+        cls = unpatched(cls)
     if is_sendable_class(cls):
         name = cls.__module__, cls.__qualname__  # compare by name, in case the module was reloaded
         return Check(lambda value: any((each.__module__, each.__qualname__) == name for each in _bases(value)))

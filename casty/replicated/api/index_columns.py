@@ -20,15 +20,17 @@ from typing import (
     TypeAliasType,
     Union,  # pyright: ignore[reportDeprecated]
     Unpack,
+    cast,
     get_args,
     get_origin,
 )
 from uuid import UUID
 
 from casty.base.annotations import hints_of, value_of
+from casty.base.frozen_dates import unpatched
 from casty.serialization.records import is_named_tuple, record_fields
 
-VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
+VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, unpatched(date), unpatched(datetime), NoneType})
 """The types of the values that an index stores."""
 
 
@@ -119,4 +121,5 @@ def _stored_type(hint: object) -> type | None:
     for base in (str, int):  # this covers enums, and `bool`, which sorts as an int
         if issubclass(hint, base):
             return base
-    return hint if hint in VALUE_TYPES else None
+    cls = unpatched(cast("type[object]", hint))
+    return cls if cls in VALUE_TYPES else None

@@ -26,6 +26,7 @@ from typing import (
 
 from casty.base.annotations import hints_of, signature_of, value_of
 from casty.base.arguments import shown_value
+from casty.base.frozen_dates import unpatched
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.api.index_columns import VALUE_TYPES, Column, is_unpacked, plain_value
 from casty.replicated.api.table_keys import sort_key
@@ -207,7 +208,7 @@ def encode_value(value: object) -> bytes:
     value = plain_value(value)
     if type(value) is str or type(value) is bytes:
         return sort_key(value[:ENTRY_BYTES_MAX])
-    if type(value) in VALUE_TYPES:
+    if type(value) in VALUE_TYPES or unpatched(type(value)) in VALUE_TYPES:
         return sort_key(value)
     if isinstance(value, Enum):
         advice = "use the member's `name` or `value`, or derive the enum from StrEnum or IntEnum"

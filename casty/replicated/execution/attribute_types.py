@@ -16,6 +16,7 @@ from itertools import chain, islice
 from types import NoneType
 from typing import Any, Final, cast, get_args
 
+from casty.base.frozen_dates import unpatched
 from casty.base.text import shown
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
@@ -37,7 +38,7 @@ class AttributeType:
     """The type of an actor attribute, inferred from the value that the constructor assigns."""
 
     def __init__(self, first: Any) -> None:
-        self.cls = type(cast("object", first))
+        self.cls = unpatched(type(cast("object", first)))
         self.kind = _kind_of(self.cls)
         """The type name that is stored as metadata when the attribute holds a value of another type."""
         declared = get_args(getattr(first, "__orig_class__", None)) if self.cls is Table else ()
@@ -54,10 +55,10 @@ class AttributeType:
         """Return the metadata that lets this version load `value` without treating it as a type mismatch."""
         return "" if self._fits(type(value)) else self.kind
 
-    def _fits(self, cls: type) -> bool:
+    def _fits(self, cls: type[object]) -> bool:
         if self.cls is NoneType or (cls is NoneType and self.cls not in _COLLECTIONS):
             return True
-        return _kind_of(cls) == self.kind
+        return cls is self.cls or _kind_of(unpatched(cls)) == self.kind
 
     def mismatch(self, value: Any, note: str) -> str | None:
         """Explain why a stored value with the type metadata `note` has the wrong type, or return None."""
