@@ -1,6 +1,6 @@
 """A pytest plugin whose fixtures run `async def` tests in virtual time (see `casty.testing`).
 
-pytest loads this module wherever Casty is installed, so other imports are deferred until a fixture is used.
+pytest loads this module wherever Casty is installed, so other imports are deferred until they are needed.
 """
 
 from __future__ import annotations
@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Generator
+from importlib import import_module
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +22,23 @@ if TYPE_CHECKING:
 
 _RUNNER: pytest.StashKey[Callable[[], Runner]] = pytest.StashKey()
 """Stash key for the function that lazily creates the runner shared by a test and its fixtures."""
+
+
+@pytest.hookimpl(hookwrapper=True)  # a wrapper runs before pytest-cov starts measuring
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object]:
+    """Import Casty's public modules now if coverage.py is in use, so that it cannot unload some of them.
+
+    To locate `--cov=shop.accounts`, coverage.py imports `shop`, and then unloads every module that this added.
+    It does so again whenever `sys.path` changes. The `casty` package would stay, because pytest imported it for
+    this plugin, and would keep exporting old classes that the reimported modules do not recognize.
+    """
+    if getattr(early_config.known_args_namespace, "cov_source", None) or "coverage" in sys.modules:
+        package = import_module("casty")
+        for name in package.__all__:
+            getattr(package, name)
+        for name in ("events", "types", "testing", "workflow"):
+            import_module(f"casty.{name}")
+    yield
 
 
 @pytest.fixture

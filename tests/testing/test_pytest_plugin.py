@@ -14,7 +14,11 @@ import asyncio, sys, time
 import pytest
 
 def test_nothing_of_casty_is_imported():
-    assert {name for name in sys.modules if name.startswith("casty")} == {"casty", "casty.pytest_plugin"}
+    imported = {name for name in sys.modules if name.startswith("casty")}
+    if "coverage" in sys.modules:  # when Casty measures its own tests
+        assert "casty.testing" in imported
+    else:
+        assert imported == {"casty", "casty.pytest_plugin"}
 
 async def test_an_hour(virtual_time):
     await asyncio.sleep(3600)
