@@ -10,6 +10,8 @@ calls. The leader is killed while calls wait for it. The test fails if
 - the host logs a warning or a traceback, or does not exit when asked to;
 - the manual's page on clients shows a command that does not run here;
 - the Django views of the web guide misbehave, or a job leaves a database connection open (`web_guide`).
+
+The host `pytest` is different: it runs an application's tests under common tools (`tooling`).
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from child import Child, spawn
 from casty import connect
 from stress.hosts.node import Notes, Read
 from stress.hosts.records import Records
+from stress.hosts.tooling import try_tools
 from stress.nodes import CheckError, Nodes, polls
 
 GUNICORN: Final = "gunicorn --workers 2 mysite.wsgi"
@@ -63,7 +66,8 @@ CALLERS: Final = 4
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--only", nargs="+", choices=HOSTS, default=HOSTS, metavar="HOST", help="%(choices)s")
+    hosts = ["pytest", *HOSTS]
+    parser.add_argument("--only", nargs="+", choices=hosts, default=hosts, metavar="HOST", help="%(choices)s")
 
 
 async def stress(options: argparse.Namespace, folder: Path) -> None:
@@ -77,7 +81,10 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
     async def report(host: str) -> None:
         async with slots:
             try:
-                result = await try_host(host, folder / host)
+                if host == "pytest":
+                    result = await try_tools(folder / host)
+                else:
+                    result = await try_host(host, folder / host)
             except CheckError as error:
                 failed.append(host)
                 result = f"FAILED: {error}"
