@@ -118,6 +118,7 @@ class TimeLimit(SliceObserver):
         """The source location where the current transaction was interrupted, or None if it was not."""
         self.is_stuck = False
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
+        self._is_in_slice = False
         self._is_running = False
         self._thread_id = 0
         self._slice = self._monitored_slice = self._seen_slice = 0
@@ -167,6 +168,7 @@ class TimeLimit(SliceObserver):
 
     def slice_begins(self) -> None:
         self._slice += 1
+        self._is_in_slice = True
         self._is_late = False
         self._stalled_alarms = 0
         if self._thread_id:
@@ -203,6 +205,7 @@ class TimeLimit(SliceObserver):
 
     def slice_ends(self) -> None:
         self._slice += 1
+        self._is_in_slice = False
         if sys.platform != "win32" and self._is_armed:
             self._was_last_to_set_timer = True
             self._is_armed = False
@@ -243,7 +246,7 @@ class TimeLimit(SliceObserver):
         frame = sys._current_frames().get(self._thread_id)  # pyright: ignore[reportPrivateUsage] (documented)
         is_importing = self._is_protected_import(frame)
         with self._lock:
-            if self._is_armed:
+            if self._is_in_slice:
                 self._postpone_kill(is_importing=is_importing)
         if is_importing:
             meter.importing += seconds

@@ -624,3 +624,27 @@ for step in sys.argv[1:]:
 def test_only_the_applications_unhandled_alarm_terminates_the_process(steps: str, is_terminated: bool) -> None:
     result = subprocess.run([sys.executable, "-c", ALARM_PROGRAM, *steps.split()], check=False, timeout=BOUND)
     assert abs(result.returncode) == (signal.Signals["SIGALRM"] if is_terminated else 0)
+
+
+KILL_TIMER_PROGRAM = """
+import signal
+from casty.replicated.execution.time_limit import TimeLimit
+
+limit = TimeLimit(100)
+limit.start()
+limit.end_process_if_stuck()
+signal.alarm(1000)
+limit.slice_begins()
+limit.enter()
+limit.look(0.1)
+signal.setitimer(signal.ITIMER_VIRTUAL, 10)  # as if an import or other threads had used most of the time
+limit.look(0.1)
+seconds_left, _ = signal.getitimer(signal.ITIMER_VIRTUAL)
+assert seconds_left > 100, "the kill timer was not restarted"
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.platforms("linux", "darwin", reason="needs SIGALRM")
+def test_the_watchdog_postpones_the_kill_while_the_application_has_an_alarm() -> None:
+    subprocess.run([sys.executable, "-c", KILL_TIMER_PROGRAM], check=True, timeout=BOUND)
