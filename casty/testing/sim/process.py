@@ -154,7 +154,8 @@ class Process(Platform):
         self.is_over = True
         self.at_end.close()
         tasks = self.loop.tasks()
-        self.loop.close()
+        # A killed process runs no cleanup, so bypass any wrapper that a library such as Sentry put on `close`.
+        SimulatedLoop.close(self.loop)
         self.threads.kill()
         closed: set[asyncio.Task[Any]] = set()
         while tasks:
