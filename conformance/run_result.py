@@ -49,7 +49,7 @@ class Run:
     seconds: float = 0.0
     interrupted: bool = False
     is_stopped: bool = False
-    """Whether `--fail-fast` stopped the run at its first failure."""
+    """Whether `--fail-fast` stopped the run at its first failure or harness error."""
     trouble: list[str] = field(default_factory=list[str])
     """Messages about errors outside any case, such as a crashed worker process."""
 

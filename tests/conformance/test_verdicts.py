@@ -264,3 +264,20 @@ def test_fail_fast_ends_the_run_with_a_verdict(workers: str, tmp_path: Path) -> 
     results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
     assert (ended.status, ended.err, results["verdict"]) == (1, "", "does not conform")
     assert 1 <= len(results["outcomes"]) <= int(workers)
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_fail_fast_stops_at_a_harness_error_and_keeps_its_exit_status(tmp_path: Path) -> None:
+    crashing_adapter = """
+import json, sys
+print(json.dumps({"name": "crashing"}), flush=True)
+for request in map(json.loads, sys.stdin):
+    assert request["op"] == "start"
+    print(json.dumps(dict(effects=[], term=0, vote=0, leads=False, first=1, log=[])), flush=True)
+"""
+    options = ("--profile", "library", "--fail-fast", "--workers", "1")
+    ended = conformance_run(tmp_path, ["B-01", "B-02"], [sys.executable, "-c", crashing_adapter], *options)
+    results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
+    assert ended.status == 3
+    assert [outcome["state"] for outcome in results["outcomes"]] == ["HARNESS-ERROR"]
