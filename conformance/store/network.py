@@ -40,6 +40,7 @@ class Network:
         self._namespaces: dict[int, int] = {}
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
         _ip(["link set lo up"])
+        _refuse_outside_traffic()
         for number in range(1, size + 1):
             os.unshare(_NEW_NETWORK)
             self._namespaces[number] = own = os.open(_OWN, os.O_RDONLY)
@@ -97,6 +98,18 @@ class Network:
             for verb, (one, other) in changes
         )
         self._dropped = set(pairs)
+
+
+def _refuse_outside_traffic() -> None:
+    """Make the routing namespace refuse packets for outside addresses, so that DNS lookups fail at once.
+
+    Without a route, the kernel reports "network unreachable" only about once a second, and a namespace cannot
+    lift that limit. A local route yields "port unreachable" instead, whose limit it can lift.
+    """
+    # No verdict relies on this, so a kernel that refuses either step only makes lookups slow.
+    with contextlib.suppress(HarnessError, OSError):
+        _ip(["route add local default dev lo table main"])
+        Path("/proc/sys/net/ipv4/icmp_ratemask").write_text("0", encoding="ascii")
 
 
 def _ip(commands: Iterable[str]) -> None:

@@ -57,6 +57,7 @@ OUTCOMES: Final = [
     ("V-01", "crash", ERROR, "RuntimeError: an uncaught error"),
     ("V-01", "says-failed", ERROR, "the adapter breaks ADAPTER-3"),
     ("V-01", "helper", State.PASS, "acknowledged writes"),
+    ("V-01", "name-lookups", State.PASS, "acknowledged writes"),
     ("V-01", "background", ERROR, "keep the node in the foreground"),
     ("V-01", "twice", ERROR, "expected one answer for each request"),
     ("V-05", "one-connection", State.INCONCLUSIVE, ONLY_THE_PRIMARY),

@@ -103,7 +103,19 @@ def fork_behind_wrapper() -> None:
     os.setsid()
 
 
+def query_name_server() -> None:
+    """Send more DNS queries than the kernel's ICMP rate limits allow, and crash if one times out."""
+    for _ in range(200):
+        with socket.socket(type=socket.SOCK_DGRAM) as resolver, contextlib.suppress(ConnectionRefusedError):
+            resolver.settimeout(5)
+            resolver.connect(("192.0.2.1", 53))
+            resolver.send(b"query")
+            resolver.recv(512)
+
+
 def node() -> None:
+    if "name-lookups" in FAULTS:
+        query_name_server()
     if "wrapper" in FAULTS:
         fork_behind_wrapper()
     if "slow-start" in FAULTS:
