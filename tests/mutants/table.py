@@ -1,7 +1,7 @@
 """The loader for the tables of mutants.
 
-`suite.toml` and `tutorial.toml` test the conformance suite. `simulator.toml` tests the `core` simulator, and
-each other table tests the simulator that it is named after.
+`suite.toml`, `tutorial.toml` and `library.toml` test the conformance suite. `simulator.toml` tests the `core`
+simulator, and each other table tests the simulator that it is named after.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tests.mutants.edits import LIBRARY, Edit, Library
 
 SUITE: Final = Path(__file__).with_name("suite.toml")
 TUTORIAL: Final = Path(__file__).with_name("tutorial.toml")
+LIBRARY_PROFILE: Final = Path(__file__).with_name("library.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
 REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")

@@ -10,11 +10,25 @@ import pytest
 
 from tests.mutants.edits import DriftError, Edit, Library, Location
 from tests.mutants.rename import renamed, update_addresses
-from tests.mutants.table import APPS, DEPLOYS, REFACTORINGS, SIMULATOR, SUITE, TUTORIAL, Mutant, load
+from tests.mutants.table import (
+    APPS,
+    DEPLOYS,
+    LIBRARY_PROFILE,
+    REFACTORINGS,
+    SIMULATOR,
+    SUITE,
+    TUTORIAL,
+    Mutant,
+    load,
+)
 from tests.mutants.tutorial import write_node
 from tests.support import for_each
 
-ENTRIES = [mutant for table in (SUITE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS) for mutant in load(table)]
+ENTRIES = [
+    mutant
+    for table in (SUITE, LIBRARY_PROFILE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS)
+    for mutant in load(table)
+]
 CODE = """
 class Log:
     def end(self, entries):
