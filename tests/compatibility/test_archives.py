@@ -155,7 +155,7 @@ def test_export_and_check_backup_see_the_selected_state(state: State, archive: P
 
 @pytest.mark.extended
 @every_state
-@pytest.mark.slow_except("*-40", "*-end", "1.2-*")
+@pytest.mark.slow_except("*-40", "*-end", "1.3-*")
 def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
     directory = tmp_path / "data"
     assert main(["restore", str(archive), str(directory), "--node-id", "n1", *state.options(archive)]) == 0

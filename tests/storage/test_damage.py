@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from zlib import crc32
 
 import pytest
 
@@ -457,3 +458,11 @@ def test_shutdown_marker_of_another_storage_is_ignored(stopped_node: Path, tmp_p
     store_with(tmp_path, append(1, *commands(3)))
     shutil.copy(stopped_node / "data" / MARKER, tmp_path)
     assert recovered_from(tmp_path).entries == commands(3)
+
+
+def test_shutdown_marker_in_the_documented_format_is_read(tmp_path: Path) -> None:
+    """[STORE-33] A release that changed the format would silently ignore the markers of version 1.3."""
+    store_id = recovered_from(store_with(tmp_path, append(1, *commands(3)))).store_id
+    fields = store_id + (1000).to_bytes(8)
+    (tmp_path / MARKER).write_bytes(fields + crc32(fields).to_bytes(4))
+    assert "of the 1,000 writes" in load_error(tmp_path)
