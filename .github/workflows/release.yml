@@ -1,0 +1,82 @@
+# Builds the distributions for a tag, and attaches them to a draft release; see casty/docs/internals/releases.md.
+# It uploads nothing to PyPI, where the name `casty` belongs to another project.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+"]
+  workflow_dispatch: # builds and tests the files, but creates no release
+
+permissions:
+  contents: read
+
+jobs:
+  pure:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    env:
+      CASTY_NO_SPEEDUPS: "1"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install --constraint tools/constraints.txt build hatchling setuptools
+      - run: python -m build --no-isolation --outdir dist .
+      - run: python -m build --no-isolation --outdir dist conformance
+      - name: Check that the tag matches the version
+        if: github.ref_type == 'tag'
+        run: |
+          if [ ! -f "dist/casty-${GITHUB_REF_NAME#v}-py3-none-any.whl" ]; then
+            echo "::error::The tag $GITHUB_REF_NAME does not match the version in casty/base/version.py"
+            exit 1
+          fi
+      - uses: actions/upload-artifact@v4
+        with:
+          name: pure
+          path: dist
+          if-no-files-found: error
+
+  accelerated:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install cibuildwheel==4.4.0
+      - run: python -m cibuildwheel --config-file tools/cibuildwheel.toml --output-dir dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: accelerated-${{ matrix.os }}
+          path: dist
+          if-no-files-found: error
+
+  draft:
+    if: github.event_name == 'push'
+    needs: [pure, accelerated]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          path: dist
+          merge-multiple: true
+      - name: Attach the files to a draft release
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
+        run: >
+          gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag
+          --title "Casty ${GITHUB_REF_NAME#v}" --notes "CHANGELOG.md lists the changes."
