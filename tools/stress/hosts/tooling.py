@@ -29,7 +29,7 @@ async def try_tools(folder: Path) -> str:
     """Run each command with and without the accelerator. Return a summary, or raise CheckError."""
     if not speedups.is_active():
         raise CheckError(
-            "the accelerator is not active; unset CASTY_NO_SPEEDUPS, or reinstall Casty to build it"
+            "the accelerator is not active; unset CASTY_NO_SPEEDUPS, or run `pip install --editable .`"
         )
     await asyncio.to_thread(folder.mkdir, parents=True)
     (folder / "pytest.ini").touch()  # an application does not have Casty's own pytest settings
