@@ -15,9 +15,9 @@ import math
 
 from casty.raft.configuration import MEMBERS_MAX, encode_configuration, sorted_members
 from casty.raft.events import ChangeRequested, Outcome, Result
-from casty.raft.followers import answered_after, refresh_followers
 from casty.raft.notices import ChangeBegun, ChangeUndone
 from casty.raft.quorum import quorum_of
+from casty.raft.replication_targets import answered_after, refresh_followers
 from casty.raft.state import Change, Leadership, Round, State
 from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from casty.raft.change import advance_change, replace_lost_servers
 from casty.raft.configuration import configurations_in, encode_configuration
 from casty.raft.events import LostData, Proposed, Role
-from casty.raft.followers import refresh_followers
 from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.notices import Leading, StepDownReason, SteppedDown
@@ -18,6 +17,7 @@ from casty.raft.out_of_band import (
 from casty.raft.progress import InflightRequest, Mode, Progress
 from casty.raft.quorum import quorum_of
 from casty.raft.read_index import advance_reads
+from casty.raft.replication_targets import refresh_followers
 from casty.raft.roles import step_down
 from casty.raft.snapshot import begin_transfer, on_heartbeat_answered, send_chunk
 from casty.raft.state import Leadership, State
