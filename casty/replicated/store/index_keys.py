@@ -98,12 +98,6 @@ class IndexKeys:
         """Return the encoded values of each entry that the actor `key` has in this index, in index order."""
         return decode_reverse_entry(data.get(self.reverse_entries + key.encode()))
 
-    def entries_of(self, data: OrderedMap, key: str) -> dict[bytes, bytes]:
-        """Return the stored entries of the actor `key` in this index, keyed by their encoded values."""
-        suffix = key.encode()
-        all_values = self.values_of(data, key)
-        return {values: data.get(self.entry_prefix(values) + suffix) or b"" for values in all_values}
-
     def changes(
         self, read: Callable[[bytes], bytes | None], key: str, entries: ActorEntries
     ) -> dict[bytes, bytes | None]:
