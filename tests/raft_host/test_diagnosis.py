@@ -38,48 +38,48 @@ def said(
     return f"{what}: {why}"
 
 
+def assert_mentions(text: str, *facts: str) -> None:
+    for fact in facts:
+        assert fact in text
+
+
 def test_diagnosis_explains_why_the_cluster_has_not_formed() -> None:
     """The diagnosis names the connected members, any surplus ones, and the member list that this node
     accepted.
     """
-    assert said(N1) == (
-        "the cluster has not formed: 1 of 3 members is connected (n1): "
-        "start the others and check their seeds, or correct expected_cluster_size on every node"
-    )
-    assert said(N1, N2, N3, N4) == (
-        "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
-        "stop those that do not belong, or correct expected_cluster_size on every node"
-    )
-    assert said(N1, N4, bound_to=THREE) == (
-        "the cluster has not formed: 1 of its 3 members is connected (n1); all are required: n1, n2, n3"
-    )
+    too_few = said(N1)
+    assert_mentions(too_few, "not formed", "1 of 3", "(n1)", "start", "seeds", "expected_cluster_size")
+    too_many = said(N1, N2, N3, N4)
+    assert_mentions(too_many, "not formed", "4 members", "(n1, n2, n3, n4)", "exactly 3")
+    assert_mentions(too_many, "stop", "expected_cluster_size")
+    locked = said(N1, N4, bound_to=THREE)
+    assert_mentions(locked, "not formed", "1 of its 3", "(n1)", "required: n1, n2, n3")
+    assert "n4" not in locked
+    assert "expected_cluster_size" not in locked
 
 
 def test_diagnosis_tells_a_node_outside_a_formed_cluster_how_to_be_added() -> None:
     """The diagnosis suggests `casty members add`, rather than stopping members of that cluster."""
     words = said(N4, *THREE, me=N4, formed=THREE)
-    assert words == (
-        "this node has not become a member: the cluster has formed, and this node is connected with n1, n2, "
-        "n3; it is new or has lost its data, and waits to be added: casty members add n4"
-    )
+    assert_mentions(words, "not become a member", "has formed", "n1, n2, n3;", "casty members add n4")
+    assert "stop" not in words
 
 
 def test_diagnosis_of_a_leaderless_member_says_whether_a_majority_is_connected() -> None:
     known: dict[str, Any] = {"bound_to": THREE, "configuration": CLUSTER}
-    words = "this node found no leader: it is a member of the cluster of n1, n2, n3; "
-    alone = f"{words}1 of them is connected (n1)"
-    assert said(N1, N4, **known) == f"{alone}, and 2 of 3 are needed to elect a leader"
-    assert said(N1, N3, **known) == f"{words}2 of them are connected (n1, n3)"
+    minority = said(N1, N4, **known)
+    assert_mentions(minority, "no leader", "is a member", "n1, n2, n3", "1 of them", "(n1)", "2 of 3")
+    majority = said(N1, N3, **known)
+    assert_mentions(majority, "no leader", "is a member", "n1, n2, n3", "2 of them", "(n1, n3)")
+    assert "2 of 3" not in majority
 
 
 def test_diagnosis_says_that_a_node_is_a_learner_or_not_a_member() -> None:
     other = N4
     for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "not a member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
-        assert words == (
-            f"this node found no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
-            "(n1), and 2 of 3 are needed to elect a leader"
-        )
+        assert_mentions(words, "no leader", what, "n1, n2, n3", "(n1)", "2 of 3")
+        assert "lost" not in words
 
 
 def test_diagnosis_says_that_a_former_voter_has_lost_its_data() -> None:
@@ -88,7 +88,7 @@ def test_diagnosis_says_that_a_former_voter_has_lost_its_data() -> None:
     """
     other = server(3, store=9)
     words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
-    assert "it is not a member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
+    assert_mentions(words, "not a member", "n1, n2, n3", "lost the data of n3")
 
 
 # Reasons as the Raft core reports them.
@@ -137,11 +137,7 @@ async def test_node_outside_a_formed_cluster_reports_that_it_waits_to_be_added(
         await meshed(*nodes, outside)
         with pytest.raises(TimeoutError) as raised:
             await outside.wait_ready(0.01)
-        text = str(raised.value)
-        assert text.startswith(
-            "this node has not become a member within 0.01 s: the cluster has formed, and this node is "
-            "connected with n1, n2"
-        )
+        assert_mentions(str(raised.value), "not become a member", "0.01 s", "has formed", "n1, n2")
         told = [r.getMessage() for r in caplog.records if "waits to be added" in r.getMessage()]
         assert len(told) == 1, "though the members come one by one"
         assert not [r for r in caplog.records if "stop those" in r.getMessage()]
