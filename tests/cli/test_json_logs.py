@@ -36,6 +36,20 @@ def setup(system):
     raise RuntimeError("the end")
 """
 
+# Blocks the event loop when the node prints its READY line.
+BLOCKED = """
+import io, sys, threading
+from casty.cluster import loop_watchdog
+
+class FullPipe(io.StringIO):
+    def write(self, text):
+        threading.Event().wait()
+
+def setup(system):
+    loop_watchdog.BLOCKED_SECONDS_MAX = 0
+    sys.stdout = FullPipe()
+"""
+
 
 def records_of(folder: Path, source: str, *arguments: str) -> tuple[int, list[dict[str, Any]]]:
     """Run a `casty` command on the application code `source`. Return its exit status and log records."""
@@ -75,9 +89,10 @@ def test_the_last_words_of_a_process_are_json(tmp_path: Path) -> None:
     status, (record,) = records_of(tmp_path, "raise BaseException('a bug')", "node")
     assert (status, record["level"], "a bug" in record["exc_info"]) == (1, "CRITICAL", True)
 
-    blocked = "from casty.cluster.loop_watchdog import end_process\nend_process('it is blocked', 70)"
-    status, (record,) = records_of(tmp_path, blocked, "node")
-    assert (status, record["message"]) == (70, "casty: exiting because it is blocked")
+    options = ("--port", "0", "--transaction-timeout", "0.2")
+    status, (*_, record) = records_of(tmp_path, BLOCKED, "node", *options)
+    assert status == 70
+    assert record["message"].startswith("casty: exiting because node")
     assert "shop.py" in record["stack_info"]
 
 

@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from casty.cli.node.process import SIGNAL_GRACE_SECONDS
-from casty.cluster.loop_watchdog import end_process
+from casty.cluster.loop_watchdog import end_process, report_exit_as_text
 
 _PROMPT_CODE = pdb.Pdb.interaction.__code__
 
@@ -72,9 +72,8 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], None], sta
     def exit_unless(delivered: asyncio.Event) -> None:
         time.sleep(SIGNAL_GRACE_SECONDS)
         if not delivered.is_set():
-            end_process(
-                f"the event loop is still blocked {SIGNAL_GRACE_SECONDS:g} s after {number.name}", status
-            )
+            reason = f"the event loop is still blocked {SIGNAL_GRACE_SECONDS:g} s after {number.name}"
+            end_process(reason, status, report_exit_as_text)
 
     signal.signal(number, handle)
     if sys.platform != "win32":

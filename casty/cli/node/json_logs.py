@@ -18,7 +18,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Buffer
-from functools import partial
 from types import TracebackType
 from typing import Final, TextIO, override
 
@@ -30,18 +29,19 @@ from casty.cluster import loop_watchdog
 PENDING_BYTES_MAX: Final = 65_536
 """How much text without a final newline is held back before it becomes a record anyway."""
 
+_FORMATTER: Final = JsonFormatter(
+    "%(timestamp)s %(levelname)s %(name)s %(message)s",
+    rename_fields={"levelname": "level", "name": "logger"},
+    timestamp=True,
+)
+
 logger = logger_of(__name__)
 
 
 def install() -> None:
     """Convert the log and all other writes to `sys.stderr` to JSON, for the rest of the process's life."""
-    formatter = JsonFormatter(
-        "%(timestamp)s %(levelname)s %(name)s %(message)s",
-        rename_fields={"levelname": "level", "name": "logger"},
-        timestamp=True,
-    )
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(formatter)
+    handler.setFormatter(_FORMATTER)
     for existing in list(logging.root.handlers):
         if getattr(existing, "stream", None) is sys.stderr:
             logging.root.removeHandler(existing)
@@ -51,8 +51,7 @@ def install() -> None:
     sys.excepthook = _log_uncaught
     threading.excepthook = _log_uncaught_in_thread
     sys.unraisablehook = _log_unraisable
-    loop_watchdog.report_exit = partial(_report_exit, formatter)
-    writer = _RecordWriter(sys.stderr, formatter)
+    writer = _RecordWriter(sys.stderr, _FORMATTER)
     atexit.register(writer.end_record)
     sys.stderr = io.TextIOWrapper(writer, encoding="utf-8", errors="backslashreplace", write_through=True)
 
@@ -115,7 +114,7 @@ def _log_unraisable(failure: sys.UnraisableHookArgs) -> None:
     logger.error("%s", failure.err_msg or "exception ignored", exc_info=failure.exc_value)
 
 
-def _report_exit(formatter: logging.Formatter, text: str) -> None:
+def report_exit(text: str) -> None:
     """Write a JSON record to standard error with `text` and the stack of each thread.
 
     The watchdog calls this before it exits a process whose event loop is stuck, so it takes no lock and reads
@@ -128,4 +127,4 @@ def _report_exit(formatter: logging.Formatter, text: str) -> None:
             lines.append(f'  File "{frame.f_code.co_filename}", line {number} in {frame.f_code.co_name}')
     record = _error_record(text)
     record.stack_info = "\n".join(lines)
-    os.write(2, f"{formatter.format(record)}\n".encode())
+    os.write(2, f"{_FORMATTER.format(record)}\n".encode())

@@ -21,7 +21,7 @@ from casty.cli.console import wait_readable
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import is_inside_setup
 from casty.cli.node.settings import Settings, Sources
-from casty.cluster.loop_watchdog import end_process
+from casty.cluster.loop_watchdog import ExitReporter, end_process, report_exit_as_text
 from casty.replicated.jobs.worker import Workers
 
 logger = logger_of(__name__)
@@ -52,6 +52,15 @@ def start_logging(settings: Settings) -> None:
         logging.getLogger("casty").setLevel(settings.log_level.upper())
 
 
+def exit_reporter(settings: Settings) -> ExitReporter:
+    """Return the function that reports a forced exit in the configured log format."""
+    if settings.log_format == "json":
+        from casty.cli.node import json_logs
+
+        return json_logs.report_exit
+    return report_exit_as_text
+
+
 def run(
     main: Coroutine[Any, Any, None], settings: Settings, workers: Workers, on_stopped: Callable[[], object]
 ) -> None:
@@ -67,6 +76,7 @@ async def _serve(
     main: Coroutine[Any, Any, None], settings: Settings, workers: Workers, on_stopped: Callable[[], object]
 ) -> None:
     is_stopping = False
+    report_exit = exit_reporter(settings)
     signal_numbers = itertools.count(1)
     loop = asyncio.get_running_loop()
     logger.info("event loop: %s", event_loop.name_of(loop))
@@ -92,7 +102,8 @@ async def _serve(
         for _ in range(10):  # short sleeps, so that a suspended process does not use up its grace period
             time.sleep(SIGNAL_GRACE_SECONDS / 10)
         if not is_stopping:
-            end_process(f"the event loop has not run for {SIGNAL_GRACE_SECONDS:g} s after the signal", 0)
+            reason = f"the event loop has not run for {SIGNAL_GRACE_SECONDS:g} s after the signal"
+            end_process(reason, 0, report_exit)
 
     with signals.handled_by(on_signal):  # asyncio's own handler would end the loop too early
         if settings.exit_on_eof:
@@ -102,17 +113,17 @@ async def _serve(
             await main_task
         on_stopped()
         if workers.has_requeued:
-            _set_exit_deadline()
+            _set_exit_deadline(report_exit)
 
 
-def _set_exit_deadline() -> None:
+def _set_exit_deadline(report_exit: ExitReporter) -> None:
     """Force the process to exit if it is still alive after `EXIT_GRACE_SECONDS`.
 
     Python waits for non-daemon threads, such as those of a handler's `ThreadPoolExecutor`. A requeued job would
     run on beside its retry for that long.
     """
     reason = f"requeued jobs may still be running {EXIT_GRACE_SECONDS:g} s after the shutdown"
-    timer = threading.Timer(EXIT_GRACE_SECONDS, end_process, (reason, 0))
+    timer = threading.Timer(EXIT_GRACE_SECONDS, end_process, (reason, 0, report_exit))
     timer.daemon = True
     timer.start()
 

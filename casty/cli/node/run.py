@@ -187,7 +187,7 @@ async def serve(
             await system.shutdown()  # gracefully stop any actors that setup has spawned
             raise
     async with system:
-        parts_of(system).end_process_if_blocked()
+        parts_of(system).end_process_if_blocked(process.exit_reporter(settings))
         if app is None:
             await offer(system)
         if prepare is not None:
