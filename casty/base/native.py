@@ -165,7 +165,7 @@ if sys.platform != "win32":
         if descriptor_limit() < wanted:
             _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))  # noqa: TID251
 
     def has_exited(pid: int) -> bool:
         """Return whether a process is known to have exited."""
@@ -178,11 +178,11 @@ if sys.platform != "win32":
         return False
 
 else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
-    import ctypes
+    import ctypes  # noqa: TID251
     import msvcrt
     import struct
     from collections.abc import Callable
-    from ctypes.wintypes import DWORD, HANDLE, LPCWSTR, LPVOID
+    from ctypes.wintypes import DWORD, HANDLE, LPCWSTR, LPVOID  # noqa: TID251
 
     # A private instance, because declaring argument types on `ctypes.windll` would affect the application.
     _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)

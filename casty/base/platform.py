@@ -18,7 +18,7 @@ from copy import copy
 from pathlib import Path
 from queue import Queue
 from random import Random, SystemRandom
-from threading import Condition, Event, Thread
+from threading import Condition, Event, Thread  # noqa: TID251
 from typing import Protocol, cast
 
 from casty.base import native

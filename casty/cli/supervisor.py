@@ -15,7 +15,7 @@ them if it exits for any reason. SIGTERM becomes Ctrl-Break and the end of the c
 from __future__ import annotations
 
 import contextlib
-import ctypes
+import ctypes  # noqa: TID251
 import json
 import os
 import signal
@@ -73,11 +73,11 @@ if sys.platform != "win32":
             self._grace_period = grace_period
             self._signals, wakeup = os.pipe()
             os.set_blocking(wakeup, False)
-            signal.set_wakeup_fd(wakeup)
+            signal.set_wakeup_fd(wakeup)  # noqa: TID251
             for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-                signal.signal(number, lambda _number, _frame: None)
+                signal.signal(number, lambda _number, _frame: None)  # noqa: TID251
             for number in (signal.SIGTTIN, signal.SIGTTOU):
-                signal.signal(number, signal.SIG_DFL)
+                signal.signal(number, signal.SIG_DFL)  # noqa: TID251
             self._adopts = _adopt_orphans()
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=1, start_new_session=True)
             self._inputs = [0, self._signals]
@@ -140,7 +140,7 @@ if sys.platform != "win32":
 else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
     import queue
     import threading
-    from ctypes.wintypes import DWORD, HANDLE
+    from ctypes.wintypes import DWORD, HANDLE  # noqa: TID251
 
     _BASIC_PROCESS_ID_LIST: Final = 3
     _EXTENDED_LIMIT_INFORMATION: Final = 9
@@ -203,7 +203,7 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
         def run(self) -> None:
             os.close(1)  # the output ends with the last descendant that has it
             _report(self._process.pid)
-            threading.Thread(target=self._read_requests, daemon=True).start()
+            threading.Thread(target=self._read_requests, daemon=True).start()  # noqa: TID251
             while self._is_running():
                 with contextlib.suppress(queue.Empty):
                     self._handle(self._requests.get(timeout=_POLL_SECONDS))

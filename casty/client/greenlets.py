@@ -29,8 +29,8 @@ class _State(NamedTuple):
 
 def _exchange(state: _State) -> _State:
     before = _State(running_loop(), sys.get_asyncgen_hooks())
-    asyncio._set_running_loop(state.loop)  # pyright: ignore[reportPrivateUsage] (it is for event loops)
-    sys.set_asyncgen_hooks(*state.generator_hooks)
+    asyncio._set_running_loop(state.loop)  # pyright: ignore[reportPrivateUsage] (it is for event loops)  # noqa: TID251
+    sys.set_asyncgen_hooks(*state.generator_hooks)  # noqa: TID251
     return before
 
 

@@ -80,7 +80,7 @@ class Exposition:
             self._collected = asyncio.get_running_loop().create_future()
             taken = {each.name + suffix for each in (*all_families(), *process) for suffix in _SUFFIXES}
             arguments = taken, texts, self._collected
-            threading.Thread(target=_collect, args=arguments, name="casty-metrics", daemon=True).start()
+            threading.Thread(target=_collect, args=arguments, name="casty-metrics", daemon=True).start()  # noqa: TID251
             await asyncio.wait([self._collected], timeout=COLLECT_SECONDS)
         if self._collected.done():
             problem = self._collected.result()

@@ -33,22 +33,22 @@ def detect_forgotten_awaits() -> None:
     Call this before every `receive`, because the program may have replaced them since the last one. For
     example, pytest resets the filters for each test.
     """
-    if not isinstance(sys.unraisablehook, _UnraisableHook):
-        sys.unraisablehook = _UnraisableHook()
+    if not isinstance(sys.unraisablehook, _UnraisableHook):  # noqa: TID251
+        sys.unraisablehook = _UnraisableHook()  # noqa: TID251
     # Adding a filter makes Python forget which warnings it has shown, so do it only when necessary.
-    if _HAS_CONTEXT_FILTERS or not warnings.filters or warnings.filters[0] != _FILTER:
-        warnings.filterwarnings("error", _NEVER_AWAITED.pattern, RuntimeWarning)
-    if _gc_phases.pop not in gc.callbacks:
+    if _HAS_CONTEXT_FILTERS or not warnings.filters or warnings.filters[0] != _FILTER:  # noqa: TID251
+        warnings.filterwarnings("error", _NEVER_AWAITED.pattern, RuntimeWarning)  # noqa: TID251
+    if _gc_phases.pop not in gc.callbacks:  # noqa: TID251
         # These two move the new phase to the end. A callback written in Python would run signal handlers,
         # and the collector would then swallow their KeyboardInterrupt.
-        gc.callbacks.extend([_gc_phases.pop, _gc_phases.__setitem__])
+        gc.callbacks.extend([_gc_phases.pop, _gc_phases.__setitem__])  # noqa: TID251
 
 
 class _UnraisableHook:
     """A `sys.unraisablehook` that handles unawaited coroutines, and passes all else to the previous hook."""
 
     def __init__(self) -> None:
-        self._previous = sys.unraisablehook
+        self._previous = sys.unraisablehook  # noqa: TID251
 
     def __call__(self, event: sys.UnraisableHookArgs) -> None:
         text = str(event.exc_value) if event.exc_type is RuntimeWarning else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from queue import Queue
-from threading import Thread
+from threading import Thread  # noqa: TID251
 from typing import Final
 
 from casty.base import platform

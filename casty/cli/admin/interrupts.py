@@ -19,9 +19,9 @@ def interrupt_on_sigterm() -> Generator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    previous = {number: signal.signal(number, signal.default_int_handler) for number in TERMINATION}
+    previous = {number: signal.signal(number, signal.default_int_handler) for number in TERMINATION}  # noqa: TID251
     try:
         yield
     finally:
         for number, handler in previous.items():
-            signal.signal(number, handler)
+            signal.signal(number, handler)  # noqa: TID251

@@ -67,7 +67,7 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], None], sta
         loop.call_soon_threadsafe(delivered.set)
         loop.call_soon_threadsafe(callback)
         # `threading` takes locks that the interrupted code may hold.
-        _thread.start_new_thread(exit_unless, (delivered,))
+        _thread.start_new_thread(exit_unless, (delivered,))  # noqa: TID251
 
     def exit_unless(delivered: asyncio.Event) -> None:
         time.sleep(SIGNAL_GRACE_SECONDS)
@@ -75,6 +75,6 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], None], sta
             reason = f"the event loop is still blocked {SIGNAL_GRACE_SECONDS:g} s after {number.name}"
             end_process(reason, status, report_exit_as_text)
 
-    signal.signal(number, handle)
+    signal.signal(number, handle)  # noqa: TID251
     if sys.platform != "win32":
-        os.register_at_fork(after_in_child=lambda: signal.signal(number, signal.SIG_DFL))
+        os.register_at_fork(after_in_child=lambda: signal.signal(number, signal.SIG_DFL))  # noqa: TID251

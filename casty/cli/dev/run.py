@@ -85,7 +85,7 @@ def run_dev(arguments: argparse.Namespace) -> int:
         return EXIT_USAGE
     if sys.platform != "win32":
         for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
-            signal.signal(number, signal.SIG_IGN)
+            signal.signal(number, signal.SIG_IGN)  # noqa: TID251
     with temporary_folder("casty-dev-") as folder:
         kind: type[_Run] = _Run
         if arguments.nodes == 1:

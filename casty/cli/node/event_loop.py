@@ -68,7 +68,7 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], object]) -
             loop.call_soon_threadsafe(callback)
 
     if sys.platform == "win32":
-        signal.signal(number, handle)
+        signal.signal(number, handle)  # noqa: TID251
     else:
         loop.add_signal_handler(number, callback)
 

@@ -47,12 +47,12 @@ def install() -> None:
             logging.root.removeHandler(existing)
     logging.root.addHandler(handler)
     logging.root.setLevel(logging.INFO)
-    logging.captureWarnings(True)
-    sys.excepthook = _log_uncaught
-    threading.excepthook = _log_uncaught_in_thread
-    sys.unraisablehook = _log_unraisable
+    logging.captureWarnings(True)  # noqa: TID251
+    sys.excepthook = _log_uncaught  # noqa: TID251
+    threading.excepthook = _log_uncaught_in_thread  # noqa: TID251
+    sys.unraisablehook = _log_unraisable  # noqa: TID251
     writer = _RecordWriter(sys.stderr, _FORMATTER)
-    atexit.register(writer.end_record)
+    atexit.register(writer.end_record)  # noqa: TID251
     sys.stderr = io.TextIOWrapper(writer, encoding="utf-8", errors="backslashreplace", write_through=True)
 
 

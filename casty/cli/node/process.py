@@ -96,7 +96,8 @@ async def _serve(
             os._exit(0)  # the loop may never run again, and nothing has started
         loop.call_soon_threadsafe(request_stop)
         if next(signal_numbers) == 1:
-            _thread.start_new_thread(exit_if_blocked, ())  # `threading` takes locks that this thread may hold
+            # `threading` takes locks that this thread may hold.
+            _thread.start_new_thread(exit_if_blocked, ())  # noqa: TID251
 
     def exit_if_blocked() -> None:
         for _ in range(10):  # short sleeps, so that a suspended process does not use up its grace period
@@ -123,7 +124,7 @@ def _set_exit_deadline(report_exit: ExitReporter) -> None:
     run on beside its retry for that long.
     """
     reason = f"requeued jobs may still be running {EXIT_GRACE_SECONDS:g} s after the shutdown"
-    timer = threading.Timer(EXIT_GRACE_SECONDS, end_process, (reason, 0, report_exit))
+    timer = threading.Timer(EXIT_GRACE_SECONDS, end_process, (reason, 0, report_exit))  # noqa: TID251
     timer.daemon = True
     timer.start()
 

@@ -25,7 +25,7 @@ NUMBERS = (*TERMINATION, signal.SIGINT)
 def exit_on_signal() -> None:
     """Make SIGTERM and SIGINT exit the process immediately, except inside a `handled_by` block."""
     for number in NUMBERS:
-        signal.signal(number, _exit_process)
+        signal.signal(number, _exit_process)  # noqa: TID251
 
 
 def handled_by(callback: Callable[[], object]) -> _HandlerScope:
@@ -39,7 +39,7 @@ def handled_by(callback: Callable[[], object]) -> _HandlerScope:
 def ignore() -> None:
     """Ignore further signals, so that they cannot change the status of an exiting process."""
     for number in NUMBERS:
-        signal.signal(number, signal.SIG_IGN)
+        signal.signal(number, signal.SIG_IGN)  # noqa: TID251
 
 
 class _HandlerScope:
@@ -48,11 +48,11 @@ class _HandlerScope:
         self._before: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> None:
-        self._before = {number: signal.signal(number, self._handler) for number in NUMBERS}
+        self._before = {number: signal.signal(number, self._handler) for number in NUMBERS}  # noqa: TID251
 
     def __exit__(self, *error: object) -> None:
         for number, former in self._before.items():
-            signal.signal(number, signal.SIG_DFL if former is None else former)
+            signal.signal(number, signal.SIG_DFL if former is None else former)  # noqa: TID251
 
 
 class _Handler:
@@ -73,10 +73,10 @@ def _restore_default_handlers() -> None:
         handler = signal.getsignal(number)
         if handler is _exit_process or isinstance(handler, _Handler):
             if number == signal.SIGINT:
-                signal.signal(number, signal.default_int_handler)
+                signal.signal(number, signal.default_int_handler)  # noqa: TID251
             else:
-                signal.signal(number, signal.SIG_DFL)
+                signal.signal(number, signal.SIG_DFL)  # noqa: TID251
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_restore_default_handlers)
+    os.register_at_fork(after_in_child=_restore_default_handlers)  # noqa: TID251

@@ -64,7 +64,7 @@ _EXECUTOR: Final = os.path.join(os.path.dirname(__file__), "executor.py")
 _LOGGING: Final = os.path.dirname(logging.__file__)
 _PYTHON: Final = sysconfig.get_path("stdlib")
 
-_EVENTS: Final = sys.monitoring.events
+_EVENTS: Final = sys.monitoring.events  # noqa: TID251
 _TOOL_IDS: Final = 4, 3
 """The `sys.monitoring` tool ids to try. Python reserves the rest for tools such as debuggers and profilers."""
 
@@ -150,19 +150,19 @@ class TimeLimit(SliceObserver):
         is_main = threading.current_thread() is threading.main_thread()
         wants_alarm = self.seconds and is_main and not _is_application_alarm_pending()
         if sys.platform != "win32" and wants_alarm and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
-            signal.signal(signal.SIGALRM, self._handler)
+            signal.signal(signal.SIGALRM, self._handler)  # noqa: TID251
             self._has_alarm = True
 
     def end(self) -> None:
         if sys.platform != "win32" and self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)  # noqa: TID251
         self._has_alarm = False
 
     def end_process_if_stuck(self) -> None:
         """Arrange for the kernel to kill the process if C code hangs, possibly while holding the GIL."""
         self._ends_process = self._has_alarm
         if sys.platform != "win32" and self._ends_process and sys.__stderr__ is not None:
-            faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
+            faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)  # noqa: TID251
 
     # ------------------------------------------------------------------------------- slices and transactions
 
@@ -191,7 +191,7 @@ class TimeLimit(SliceObserver):
         if sys.platform != "win32" and self._is_armed:
             step = self.seconds / STEPS
             # The timer repeats because the handler can fail when the stack is at the recursion limit.
-            signal.setitimer(signal.ITIMER_REAL, step, step)
+            signal.setitimer(signal.ITIMER_REAL, step, step)  # noqa: TID251
         self._postpone_kill(is_importing=is_importing)
 
     def _postpone_kill(self, *, is_importing: bool) -> None:
@@ -201,7 +201,7 @@ class TimeLimit(SliceObserver):
         """
         if sys.platform != "win32" and self._ends_process:
             allowance = IMPORT_SECONDS_MAX if is_importing else 0.0
-            signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)
+            signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)  # noqa: TID251
 
     def slice_ends(self) -> None:
         self._slice += 1
@@ -209,10 +209,10 @@ class TimeLimit(SliceObserver):
         if sys.platform != "win32" and self._is_armed:
             self._was_last_to_set_timer = True
             self._is_armed = False
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.setitimer(signal.ITIMER_REAL, 0)  # noqa: TID251
         if sys.platform != "win32" and self._ends_process:
             with self._lock:  # the watchdog must not restart the timer afterwards
-                signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+                signal.setitimer(signal.ITIMER_VIRTUAL, 0)  # noqa: TID251
         if self._tool_id is not None:
             self._stop_monitoring()
 
@@ -243,7 +243,7 @@ class TimeLimit(SliceObserver):
         if not (self.seconds and is_same):
             self._silent_seconds = 0.0
             return False
-        frame = sys._current_frames().get(self._thread_id)  # pyright: ignore[reportPrivateUsage] (documented)
+        frame = sys._current_frames().get(self._thread_id)  # pyright: ignore[reportPrivateUsage] (documented)  # noqa: TID251
         is_importing = self._is_protected_import(frame)
         with self._lock:
             if self._is_in_slice:
@@ -292,7 +292,7 @@ class TimeLimit(SliceObserver):
     def _take_default_action(self, number: int) -> None:
         """Let the application's alarm terminate the process, unless its own handler has called this one."""
         if signal.getsignal(number) is self._handler:
-            signal.signal(number, signal.SIG_DFL)
+            signal.signal(number, signal.SIG_DFL)  # noqa: TID251
             signal.raise_signal(number)
 
     def _check(self, meter: _Meter) -> None:
@@ -323,7 +323,7 @@ class TimeLimit(SliceObserver):
         if not (self._is_running and is_safe) or self._is_protected_import(frame):
             return
         if not self.interrupted_at and self._tool_id is not None:
-            sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions
+            sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions  # noqa: TID251
         self.interrupted_at = self.interrupted_at or location_of(frame)
         raise TimeLimitExceeded
 
@@ -331,14 +331,14 @@ class TimeLimit(SliceObserver):
         """Enable `sys.monitoring`, so that every function call and loop iteration triggers `_on_event`."""
         with self._lock:
             self._monitored_slice = monitored_slice
-            free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
+            free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)  # noqa: TID251
             if self._tool_id is None and (tool_id := next(free, None)) is not None:
-                sys.monitoring.use_tool_id(tool_id, "casty")
-                sys.monitoring.register_callback(tool_id, _EVENTS.JUMP, self._on_event)
-                sys.monitoring.register_callback(tool_id, _EVENTS.PY_START, self._on_event)
+                sys.monitoring.use_tool_id(tool_id, "casty")  # noqa: TID251
+                sys.monitoring.register_callback(tool_id, _EVENTS.JUMP, self._on_event)  # noqa: TID251
+                sys.monitoring.register_callback(tool_id, _EVENTS.PY_START, self._on_event)  # noqa: TID251
                 self._tool_id = tool_id
             if self._tool_id is not None:
-                sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP | _EVENTS.PY_START)
+                sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP | _EVENTS.PY_START)  # noqa: TID251
             # The slice may have ended since the watchdog read `_slice`, and the loop's thread may have exited.
             # Check after enabling monitoring: if the slice ends any later, `slice_ends` turns it off.
             if monitored_slice != self._slice:
@@ -363,8 +363,8 @@ class TimeLimit(SliceObserver):
             tool_id = self._tool_id
             self._tool_id = None
             if tool_id is not None:
-                sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)
-                sys.monitoring.free_tool_id(tool_id)
+                sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)  # noqa: TID251
+                sys.monitoring.free_tool_id(tool_id)  # noqa: TID251
 
 
 def _is_application_alarm_pending() -> bool:

@@ -101,9 +101,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._iteration_at = None
         if self.clock.now >= self.free_at and not self._is_suspended:
             self._is_iterating = True
-            asyncio._set_running_loop(self)
+            asyncio._set_running_loop(self)  # noqa: TID251
             hooks = sys.get_asyncgen_hooks()
-            sys.set_asyncgen_hooks(*self._generator_hooks)
+            sys.set_asyncgen_hooks(*self._generator_hooks)  # noqa: TID251
             try:
                 self._run_what_is_ready()
                 # Return to the clock now and then, or a callback that reschedules itself would hang the run.
@@ -112,8 +112,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                         break
                     self._run_what_is_ready()
             finally:
-                sys.set_asyncgen_hooks(*hooks)
-                asyncio._set_running_loop(None)
+                sys.set_asyncgen_hooks(*hooks)  # noqa: TID251
+                asyncio._set_running_loop(None)  # noqa: TID251
                 self._is_iterating = False
         self._arm()
 

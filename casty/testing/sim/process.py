@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Coroutine, Iterator
 from queue import Queue
 from random import Random
-from threading import Condition, Event, Thread
+from threading import Condition, Event, Thread  # noqa: TID251
 from types import AsyncGeneratorType, CoroutineType
 from typing import Any, cast
 

@@ -13,7 +13,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from queue import Empty, Queue
-from threading import Condition, Event, Lock, Thread, current_thread
+from threading import Condition, Event, Lock, Thread, current_thread  # noqa: TID251
 
 from casty.testing.sim.clock import Clock
 
@@ -172,7 +172,7 @@ class SimulatedThread(Thread):
             super().start()
         if not self._has_paused.acquire(timeout=REAL_SECONDS_MAX):
             self._end()
-            frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage] (documented in the library reference)
+            frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage] (documented in the library reference)  # noqa: TID251
             stack = "".join(traceback.format_stack(frames.get(self.ident or 0), 5))
             text = (
                 "virtual time cannot advance until the thread finishes. A thread may compute, but not wait "

@@ -1,0 +1,33 @@
+"""The page "Effects on your process" lists every thread and every module that is exempt from ruff's bans."""
+
+from __future__ import annotations
+
+import re
+
+from tests.project.documents import DOCS
+
+PAGE = (DOCS / "reference" / "process.md").read_text(encoding="utf-8")
+
+
+def library_sources() -> dict[str, str]:
+    """Return the source of each module by its path, except for the command line and the examples."""
+    package = DOCS.parent
+    paths = (path.relative_to(package) for path in package.rglob("*.py"))
+    return {
+        path.as_posix(): (package / path).read_text(encoding="utf-8")
+        for path in paths
+        if path.parts[0] not in ("cli", "docs")
+    }
+
+
+def test_the_page_names_every_module_that_uses_a_banned_interface() -> None:
+    exempt = [path for path, source in library_sources().items() if "TID251" in source]
+    assert exempt
+    assert [path for path in exempt if f"`{path}`" not in PAGE] == []
+
+
+def test_the_page_lists_exactly_the_threads_that_the_library_names() -> None:
+    source = "\n".join(library_sources().values())
+    started = re.findall(r'\b[Tt]hread\(\s*.*"(casty-[\w-]+)"', source)
+    listed = re.findall(r"^\| `(casty-[\w-]+)`", PAGE, re.MULTILINE)
+    assert set(listed) == set(started)
