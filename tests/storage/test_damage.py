@@ -334,15 +334,16 @@ def stopped_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Provide a folder with a node's directory, `data`, and copies of it at earlier times, `stale-N`."""
     folder = tmp_path_factory.mktemp("stopped")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(32 << 10, 1024))
         patch.setattr("casty.replicated.store.pager.FLUSH_SHARE", 0)  # gives the snapshot an index
         run_node(folder / "data", 1, take_snapshot=True)
         shutil.copytree(folder / "data", folder / "stale-1")
         run_node(folder / "data", WRITES_IN_SNAPSHOT - 1, take_snapshot=True)
-        patch.setattr("casty.replicated.store.pager.FLUSH_SHARE", 1)
-        run_node(folder / "data", WRITES - WRITES_IN_SNAPSHOT - 1)
-        shutil.copytree(folder / "data", folder / "stale-2")
-        run_node(folder / "data", 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(segment_bytes_max=1))  # closes the segment
+        run_node(folder / "data")
+    run_node(folder / "data", WRITES - WRITES_IN_SNAPSHOT - 1)
+    shutil.copytree(folder / "data", folder / "stale-2")
+    run_node(folder / "data", 1)
     return folder
 
 
@@ -417,8 +418,8 @@ def test_stopped_node_has_all_its_data_or_refuses_with_advice_that_works(
     if pattern not in ("*.open", "*.log", "*.snap"):
         assert run_node(directory) == WRITES
         return
-    if (pattern, fault) == ("*.snap", flip_bit):
-        # STORE-31: the first start finds the damage only when it reads the block.
+    if pattern == "*.snap":
+        # STORE-31: the first start may find the damage only when it reads the block.
         with pytest.raises(StorageError, match=r"\n  from a backup: "):
             run_node(directory)
     error = refusal_of(directory)
@@ -448,7 +449,8 @@ def test_snapshot_that_holds_lost_entries_is_kept(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     run_node(directory, writes=10, take_snapshot=True)
     (directory / MARKER).unlink()
-    truncate(directory / FIRST)
+    content = (directory / FIRST).read_bytes()
+    (directory / FIRST).write_bytes(content[: scan(content).records[-5].offset])
     assert run_node(restore_snapshot_as_advised(refusal_of(directory))) == 10
 
 
