@@ -142,13 +142,13 @@ if sys.platform != "win32":
         return bool(readable)
 
 else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
-    import ctypes
+    import ctypes  # noqa: TID251
     import io
     import msvcrt
     import stat
     import time
     from collections.abc import Buffer
-    from ctypes.wintypes import DWORD, HANDLE
+    from ctypes.wintypes import DWORD, HANDLE  # noqa: TID251
     from typing import override
 
     _ENABLE_VIRTUAL_TERMINAL_PROCESSING: Final = 4
