@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.project.documents import DOCS
+from tests.support import DOCS
 
 PAGE = (DOCS / "reference" / "process.md").read_text(encoding="utf-8")
 
