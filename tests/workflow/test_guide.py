@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import workflow_travel
-from casty import ApplicationError, DistributedActorSystem, JobContext, ReplicatedActor, ReplicatedContext
+from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, expect_failure
 from casty.workflow import Flow, GetHistory
 from tests.project.documents import blocks, namespace
@@ -166,19 +166,11 @@ async def test_the_example_rejects_a_plan_whose_steps_would_share_a_name(cluster
         await workflow_travel.Trip.result_of(system.ref("trip/1"))
 
 
-class Account(ReplicatedActor[int]):
-    def __init__(self) -> None:
-        self.balance = 0
-
-    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
-        self.balance += msg
-        ctx.reply(self.balance)
-
-
 async def test_the_saga_refunds_a_failed_order_and_the_endpoint_reports_it(
     cluster: Cluster, orders: Any
 ) -> None:
-    sell = namespace(BLOCKS["saga"][0])["sell"]
+    saga = namespace(BLOCKS["saga"][0])
+    sell = saga["sell"]
     describe_order = namespace(BLOCKS["endpoint"][0])["describe_order"]
     orders.Order.run = staticmethod(lambda flow: sell(flow, "customer", flow.key, 30))
 
@@ -189,14 +181,14 @@ async def test_the_saga_refunds_a_failed_order_and_the_endpoint_reports_it(
 
     def setup(system: DistributedActorSystem) -> None:
         orders.setup(system)
-        system.replicate("account", Account)
+        system.replicate("account", saga["Account"])
 
     cluster.worker(orders.Ship, ship)
     system = await cluster.start(1, setup)
     for number in (1, 2):
         await system.ref(f"order/{number}").ask(orders.Place("tea"))
     await cluster.advance(seconds=5)
-    assert [await system.ref(f"account/{name}").ask(0) for name in ("customer", "shop")] == [-30, 30]
+    assert [await system.ref(f"account/{name}").ask(0) for name in ("customer", "shop")] == [70, 130]
     assert await describe_order(system, 1) == {"state": "done", "result": "parcel"}
     assert "out of stock" in (await describe_order(system, 2))["error"]
     with pytest.raises(Exception, match="404"):
