@@ -19,11 +19,11 @@ from typing import Any, ForwardRef, TypeAliasType, TypeVar
 type _Scope = dict[str, Any]
 
 if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
+    from annotationlib import Format, get_annotations  # noqa: TID251
 
     def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)  # noqa: TID251
 
     def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
         """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
@@ -37,11 +37,11 @@ else:
 
     def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
+        return inspect.signature(function, follow_wrapped=follow_wrapped)  # noqa: TID251
 
     def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
         """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
-        return inspect.get_annotations(owner)
+        return inspect.get_annotations(owner)  # noqa: TID251
 
     _as_written = annotations_of
 
@@ -52,7 +52,7 @@ def hints_of(owner: Callable[..., object]) -> dict[str, object]:
     An annotation that cannot be resolved is omitted, and does not affect the others.
     """
     with suppress(Exception):
-        return typing.get_type_hints(owner)
+        return typing.get_type_hints(owner)  # noqa: TID251
     hints: dict[str, object] = {}
     for definition in _definitions(owner):
         scope = _scope_of(definition)
@@ -139,7 +139,7 @@ def _scope_of(definition: Any) -> _Scope:
 def _resolve(annotation: object, scope: _Scope) -> object:
     """Evaluate one annotation, including the forward references inside it. This can raise any exception."""
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})  # only a class allows `ClassVar`
-    return typing.get_type_hints(holder, globalns=scope, localns={})["value"]
+    return typing.get_type_hints(holder, globalns=scope, localns={})["value"]  # noqa: TID251
 
 
 def _resolvable_parts(annotation: object, scope: _Scope) -> Iterator[object]:

@@ -21,13 +21,16 @@ def library_sources() -> dict[str, str]:
 
 
 def test_the_page_names_every_module_that_uses_a_banned_interface() -> None:
-    exempt = [path for path, source in library_sources().items() if "TID251" in source]
-    assert exempt
-    assert [path for path in exempt if f"`{path}`" not in PAGE] == []
+    sources = library_sources()
+    del sources["base/annotations.py"]  # Its exemptions concern annotations, not the process.
+    banned = re.compile(r"TID251|\.add_signal_handler\(|\.run_in_executor\(")
+    users = [path for path, source in sources.items() if banned.search(source)]
+    assert users
+    assert [path for path in users if f"`{path}`" not in PAGE] == []
 
 
 def test_the_page_lists_exactly_the_threads_that_the_library_names() -> None:
     source = "\n".join(library_sources().values())
-    started = re.findall(r'\b[Tt]hread\(\s*.*"(casty-[\w-]+)"', source)
+    started = re.findall(r'\b[Tt]hread\((?!\))\s*.*"([\w -]+)"', source)
     listed = re.findall(r"^\| `(casty-[\w-]+)`", PAGE, re.MULTILINE)
     assert set(listed) == set(started)

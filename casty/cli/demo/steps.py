@@ -209,7 +209,7 @@ class _Demo:
         """Destroy a node and its data, and replace it with a new node."""
         lost = next(node for node in self._cluster.nodes if node.name != self._leader())
         await self._end(lost, SIGKILL)
-        await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)
+        await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)  # noqa: TID251
         self._view.event(f"the machine of {lost.name} is permanently lost: its disk is deleted", "bad")
         await self._start_new([new])
         await self._system.change_members([new], [lost.name], timeout=STEP_SECONDS)
