@@ -10,7 +10,7 @@ from tests.support import ROOT
 
 NAME = r"casty(?:-conformance)?"
 BY_NAME = re.compile(
-    rf"(?:pipx? install|uv add|uvx)(?: [\w-]+)* ['\"]?{NAME}(?![\w/-])"  # a command
+    rf"(?:pipx? install|uv add|uvx)(?: [\w-]+)* ['\"]?{NAME}(?![\w/-]| @ )"  # a command without a location
     rf"|\b{NAME}(?:\[[\w,-]+\]| ?[~>=]= ?\d)"  # a requirement with extras or a version
     rf"|dependencies = \[[^\]]*\"{NAME}\""  # a project's dependencies
 )
