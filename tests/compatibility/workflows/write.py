@@ -16,7 +16,8 @@ FOLDER = Path(__file__).parent
 
 def _import(name: str, source: str) -> ModuleType:
     module = sys.modules[name] = ModuleType(name)
-    exec(compile(source, f"{name}.py", "exec", dont_inherit=True), vars(module))
+    # With a real file name, a traceback asks for the module's loader, and Python 3.15 warns if it has none.
+    exec(compile(source, f"<{name}>", "exec", dont_inherit=True), vars(module))
     return module
 
 
