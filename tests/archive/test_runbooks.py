@@ -36,6 +36,8 @@ pytestmark = [
     pytest.mark.platforms("linux", "darwin", reason="the runbooks are for a POSIX shell"),
 ]
 
+CLUSTER: Final = "shop-prod"
+"""The name of the production cluster in the manual."""
 PAGE: Final = (DOCS / "operations" / "restore-runbooks.md").read_text()
 PYTHON_BLOCKS: Final = {name: code for name, code, _ in BLOCK.findall(PAGE)}
 
@@ -97,7 +99,11 @@ FORMED_RELEASE = {"CASTY_JOIN_ONLY": "1"}
 
 def kubernetes_pod(number: int = 0) -> files.Launch:
     """Return the command and environment of a member's pod in the Helm chart, with `replicas: 1`."""
-    variables = {"CASTY_NODE_ID": f"shop-{number}", "CASTY_EXPECTED_CLUSTER_SIZE": "1"}
+    variables = {
+        "CASTY_NODE_ID": f"shop-{number}",
+        "CASTY_EXPECTED_CLUSTER_SIZE": "1",
+        "CASTY_CLUSTER": CLUSTER,
+    }
     script = files.text_of("chart/files/member.sh")
     return files.Launch(["sh", "-c", script], files.image().environment | variables)
 
@@ -194,11 +200,11 @@ class Machine:
                     output += done.out
             yield output
 
-    async def ask(self, invoice: int, message: str, cluster: str = "casty") -> object:
+    async def ask(self, invoice: int, message: str, cluster: str = CLUSTER) -> object:
         async with connect([self.address], cluster=cluster) as client:
             return await client.ref(f"invoice/{invoice}").ask(message, timeout=BOUND)
 
-    async def wait_for_receipt(self, invoice: int, cluster: str = "casty") -> object:
+    async def wait_for_receipt(self, invoice: int, cluster: str = CLUSTER) -> object:
         """Wait until the payment job of an invoice actor is no longer pending, and return the job's result."""
         async with asyncio.timeout(BOUND):
             while (outcome := await self.ask(invoice, "outcome", cluster)) == "pending":
@@ -306,7 +312,8 @@ async def test_second_pod_joins_and_the_first_no_longer_restores_itself(url: str
         async with asyncio.timeout(BOUND):
             while second.data.with_suffix(".joining").exists():
                 await asyncio.sleep(PAUSE_SECONDS)
-        assert "2 of 2 voters" in (await casty("status", "--seeds", first.address)).out
+        status = await casty("status", "--cluster", CLUSTER, "--seeds", first.address)
+        assert "2 of 2 voters" in status.out
 
         replacement = Machine(tmp_path / "replacement", url, FORMED_RELEASE)
         done = await replacement.run(replacement.container(kubernetes_pod(0)))

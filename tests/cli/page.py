@@ -121,7 +121,7 @@ class Machines:
         """Return a client with the administrator's certificate."""
         variables = self._tls_variables[""]
         tls = TLS(variables["CASTY_TLS_CERT"], variables["CASTY_TLS_KEY"], variables["CASTY_TLS_CA"])
-        return connect(os.environ["CASTY_SEEDS"].split(","), tls=tls)
+        return connect(tls=tls)
 
     async def fill(self) -> None:
         """Store two carts."""

@@ -52,6 +52,7 @@ resources:
     memory: 1Gi
 
 # Environment variables by name, such as `CASTY_ARCHIVE_DAYS: 30`.
+# Give each new release its own CASTY_CLUSTER, which `clients` inherit. Do not add or change it after installation.
 env: {}
 
 # Secrets and ConfigMaps with more variables.
