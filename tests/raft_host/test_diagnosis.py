@@ -138,6 +138,7 @@ async def test_node_outside_a_formed_cluster_reports_that_it_waits_to_be_added(
         with pytest.raises(TimeoutError) as raised:
             await outside.wait_ready(0.01)
         assert_mentions(str(raised.value), "not become a member", "0.01 s", "has formed", "n1, n2")
+        assert_mentions(str(raised.value), "casty members add n4", "their own cluster name")
         told = [r.getMessage() for r in caplog.records if "waits to be added" in r.getMessage()]
         assert len(told) == 1, "though the members come one by one"
         assert not [r for r in caplog.records if "stop those" in r.getMessage()]
