@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +15,21 @@ from casty.base import platform
 from casty.node.address import Address
 from casty.raft.types import NodeId
 from casty.testing.sim.process import Host, Process
-from tests.cluster.harness import BOUND, CLUSTER, client, cluster, free_port, leader_of, node, until, within
+from tests.cluster.harness import (
+    BOUND,
+    CLUSTER,
+    Recorder,
+    append,
+    client,
+    cluster,
+    durable,
+    free_port,
+    leader_of,
+    meshed,
+    node,
+    until,
+    within,
+)
 from tests.network.inside import address_book_of
 from tests.support.peers import peer_of
 
@@ -118,3 +134,61 @@ async def test_a_member_without_a_cluster_says_why_once(
     assert caplog.text.count("has not formed") == 2 * count
     assert caplog.text.count("a: the cluster has not formed: 2 of 3 members are connected (a, b)") == count
     assert caplog.text.count(f"only nodes on this machine can connect to {a.listen}") == count
+
+
+async def test_wiped_founders_form_no_second_cluster(tmp_path: Path) -> None:
+    """The three founders of a cluster that has grown to seven members return with empty disks.
+
+    Their seeds lead only to each other, so they learn that the cluster exists only when a survivor dials them.
+    """
+    ports = [free_port() for _ in range(7)]
+    seeds = [f"127.0.0.1:{port}" for port in ports[:3]]
+
+    async with AsyncExitStack() as stack:
+
+        async def start(index: int, disk: str) -> casty.DistributedActorSystem:
+            name = f"n{index + 1}"
+            directory = tmp_path / disk / name
+            member = node(
+                *seeds, port=ports[index], node_id=name, persistence_dir=directory, join_only=index > 2
+            )
+            return await stack.enter_async_context(member)
+
+        founders = [await start(index, "original") for index in range(3)]
+        leader = await append(founders, "first")
+        survivors = [await start(index, "original") for index in range(3, 7)]
+        await meshed(*founders, *survivors)
+        await leader.change_members(add=["n4", "n5", "n6", "n7"])
+        for founder in founders:
+            await founder.shutdown()
+        await append(survivors, "second")
+
+        wiped: list[casty.DistributedActorSystem] = []
+        for index in range(3):
+            wiped.append(await start(index, "empty"))
+            await asyncio.sleep(1.5)  # The survivors need time to redial before all founders are back.
+        await asyncio.sleep(BOUND)
+
+        assert not any(founder.is_leader for founder in wiped), "the founders formed a second cluster"
+        await append(survivors, "third")
+
+
+async def test_cluster_with_its_own_name_forms_at_a_lost_members_address(tmp_path: Path) -> None:
+    """HELLO-4: The running cluster keeps dialing the address, but does not take in the new node."""
+    async with cluster(each=durable(tmp_path)) as old:
+        port = old[2].listen.port
+        await old[2].shutdown()
+        async with node(port=port, node_id="a", size=2, cluster="staging") as a:
+            await asyncio.sleep(BOUND)
+            async with node(a, node_id="b", size=2, cluster="staging"):
+                await a.wait_ready(BOUND)
+                assert {member.node_id for member in a.members} == {"a", "b"}
+
+
+async def test_cluster_keeps_its_log_when_all_members_restart_with_a_new_name(tmp_path: Path) -> None:
+    async with cluster(each=durable(tmp_path)) as nodes:
+        await append(nodes, "before")
+    async with cluster(each=durable(tmp_path), cluster="renamed") as nodes:
+        recorder = Recorder(nodes[0])
+        await append(nodes, "after")
+        await until(lambda: recorder.commands == ["before", "after"])
