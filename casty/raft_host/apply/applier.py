@@ -209,6 +209,14 @@ class Applier:
             return self._callback.applied.reached(index)
         return self.in_store.reached(index)
 
+    def on_node_stopping(self) -> None:
+        """Record that the node's graceful shutdown has begun. Entries are still applied."""
+        self._callback.on_node_stopping()
+
+    def on_actors_stopping(self) -> None:
+        """Record that the node's ordinary actors, which the callbacks may use, are about to stop."""
+        self._callback.on_actors_stopping()
+
     def end(self, error: CastyError) -> None:
         """Stop after the current command, and fail all waiting calls with `error`."""
         self._has_ended = True
