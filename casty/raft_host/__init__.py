@@ -9,5 +9,5 @@ not interpret the commands. Each module or package imports only from the rows ab
     members                 what this node knows about the other members
     proposals, readiness    appends commands; implements `wait_ready`
     host                    wires the above together
-    calls                   calls from any node to the leader
+    calls                   calls from any node to the leader, and the comparison of apply errors
 """

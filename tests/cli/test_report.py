@@ -199,6 +199,11 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
         ({"skew": -2.5}, State.SKEWED, "It is 2.5 s behind the other voters."),
         ({"stuck": 7.0, "applied": 2}, State.STUCK, "It has applied nothing for 7 s."),
         ({"damage": "/data/1.log: corrupt"}, State.DAMAGED, "/data/1.log: corrupt. It cannot restart"),
+        (
+            {"divergence": {"entry": 7, "applied_by": "n1"}},
+            State.DIVERGED,
+            "Its apply callback raised on entry 7",
+        ),
         ({"applied": 2}, State.BEHIND, "Its lag is 7."),
     ],
 )

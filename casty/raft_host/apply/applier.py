@@ -116,6 +116,7 @@ class Applier:
         self._callback = CallbackApplier(
             sources, self.callbacks, self.calls, self.snapshotter, self._copy_store, self._fail
         )
+        self.errors = self._callback.errors
         self._has_ended = False
 
     # -------------------------------------------------------------------------------------------- interface
@@ -326,6 +327,7 @@ class Applier:
             self._fail(str(error), None)
             return
         logger.warning("entry %s is skipped because of skip_entries", name_of(index, entry))
+        self.errors.mark_unknown(index)
         if proposal is not None:
             proposal.end(ApplyError(f"entry {index} is committed, but was skipped because of skip_entries"))
 

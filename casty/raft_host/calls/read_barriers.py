@@ -140,7 +140,7 @@ def _end(waiters: Waiters, error: BaseException | None) -> None:
 
 
 class LogService(Service):
-    """The `$log` actor, which answers concurrent requests for a read index (spec READ-1)."""
+    """The `$log` actor, which gives out read indexes (spec READ-5) and reports of apply errors (COMMIT-11)."""
 
     def __init__(self, host: RaftHost) -> None:
         super().__init__()
@@ -158,8 +158,13 @@ class LogService(Service):
                     return {"index": await self._host.read_index(reader)}
                 case {"op": "read"}:
                     return {"index": await self._host.read_index()}
+                case {"op": "apply_errors", "after": int(after), "last": int(last)}:
+                    applier = self._host.applier
+                    if not applier.errors.is_comparable:
+                        return {}
+                    return applier.errors.report(after, min(last, applier.last_applied))._asdict()
                 case _:
-                    what = f"{ACTOR} supports only the op 'read', not {shown(message.get('op'))}"
+                    what = f"{ACTOR} supports only 'read' and 'apply_errors', not {shown(message.get('op'))}"
                     raise SerializationError(f"{what}; run compatible versions of Casty")
         except CastyError as error:
             return refusal_of(error)
