@@ -18,6 +18,7 @@ from casty import (
     DistributedActorSystem,
     ReplicatedActor,
     ReplicatedContext,
+    StorageError,
 )
 from casty.testing import Cluster
 from casty.types import LogPosition
@@ -143,6 +144,34 @@ async def test_on_stop_can_use_the_log_after_the_callback_met_a_stopped_actor() 
         listener = await system.spawn(Numbers, [])
         system.set_apply_callback(apply)
     assert numbers == [1, 2, 3]
+
+
+async def test_callback_that_converts_errors_gets_no_command_after_its_actor_has_stopped() -> None:
+    """[ACTOR-26] A callback that saves its applied index, as in the log guide, cannot pass a lost command."""
+    received: list[int] = []
+
+    async def run_node() -> None:
+        async def apply(command: int) -> None:
+            received.append(command)
+            try:
+                await store.ask(command)
+            except ApplicationError:
+                raise
+            except Exception as error:
+                raise OSError from error
+
+        async def append_while_stopping() -> None:
+            await asyncio.gather(append_all(system, 2), append_all(system, 3), return_exceptions=True)
+
+        async with harness.cluster(1) as (system,):
+            await system.spawn(StopHook, append_while_stopping)
+            store = await system.spawn(Numbers, [])
+            system.set_apply_callback(apply)
+            await append_all(system, -1, 1)
+
+    with pytest.raises(StorageError, match=r"at its next start$"):
+        await run_node()
+    assert received == [-1, 1, 2]
 
 
 class Blob(ReplicatedActor[bytes]):
