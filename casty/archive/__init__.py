@@ -13,6 +13,7 @@ An *archive* is a directory, or a prefix in a bucket, whose objects never change
 
 Each module imports only from the rows above it:
 
+    outages                        which errors are transient, and how a restore waits for them to pass
     object_storage, bucket, calls  access to a bucket or a directory, and running it in threads
     read_ahead                     downloads several objects at a time
     clock_jumps                    records when the cluster's clock is ahead, which misdates changes

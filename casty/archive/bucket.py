@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol, cast
 
 from casty.archive.object_storage import ObjectStorage
+from casty.archive.outages import ReadRetrier
 from casty.base import platform
 from casty.base.directory_handle import DirectoryHandle, FileTypeError
 from casty.base.disk import Disk
@@ -59,8 +60,10 @@ class Bucket(Protocol):
         """Delete a folder and all its objects, beginning with the object whose name sorts first."""
 
 
-def open_bucket(url: str) -> Bucket:
+def open_bucket(url: str, retrier: ReadRetrier | None = None) -> Bucket:
     """Return a `Bucket` for an object storage URL or a local directory's path, without accessing it.
+
+    With a `retrier`, reads from object storage wait for a short outage to end.
 
     Raises:
         ValueError: The URL or path is invalid.
@@ -68,7 +71,7 @@ def open_bucket(url: str) -> Bucket:
     if (open_simulated := platform.current().open_bucket) is not None:
         return cast("Bucket", open_simulated(url))
     if "://" in url:
-        return ObjectStorage(url)
+        return ObjectStorage(url, retrier)
     return Folder(platform.absolute(url, "archive"))
 
 

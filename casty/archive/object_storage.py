@@ -14,6 +14,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from casty.archive.outages import TRANSIENT_STATUSES, NoResponseError, ReadRetrier, TransientError
+
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
@@ -63,6 +65,7 @@ _ADVICE_BY_CODE: Final = {
     "AuthenticationFailed": _BAD_CREDENTIALS,
     "ExpiredToken": "the credentials have expired; renew them",
     "AccessDenied": _DENIED,
+    "InvalidObjectState": "the object is in cold storage, and must be retrieved before it can be read",
     "AuthorizationHeaderMalformed": _WRONG_REGION,
     "RequestTimeTooSkewed": "this machine's clock differs too much from the server's; synchronize it",
     "NotImplemented": "the server lacks a feature that the archive needs, such as conditional writes",
@@ -70,19 +73,26 @@ _ADVICE_BY_CODE: Final = {
 }
 """Advice for the error codes in a response. Other codes are not shown, because they could contain anything."""
 
-_ADVICE_BY_PHRASE: Final = {
+_SETTINGS_ADVICE_BY_PHRASE: Final = {
     "169.254.169.254": _NO_CREDENTIALS,
     "metadata.google.internal": _NO_CREDENTIALS,
     "BadScheme": "the endpoint does not use HTTPS; if that is intended, set {0}_ALLOW_HTTP=true",
     "BareRedirect": _WRONG_REGION,
     "InvalidCertificate": "the server's TLS certificate is not valid here; name its authority in SSL_CERT_FILE",
+}
+_NETWORK_ADVICE_BY_PHRASE: Final = {
     "kind: Timeout": "the server did not answer in time",
     "ConnectionRefused": "the server refused the connection; check that it is running, and the endpoint",
     "dns error": "the server's name could not be resolved; check the endpoint and the region",
     "kind: Connect": "the server could not be reached; check the network and the endpoint",
     "HttpError": "the connection to the server failed",
 }
+_ADVICE_BY_PHRASE: Final = _SETTINGS_ADVICE_BY_PHRASE | _NETWORK_ADVICE_BY_PHRASE
 """Advice for the failures that obstore distinguishes only in its text. The first match applies."""
+
+
+class ColdStorageError(PermissionError):
+    """Raised for an object in cold storage. Unlike other denials, this lasts, and concerns only that object."""
 
 
 def check_url(url: str) -> None:
@@ -119,13 +129,15 @@ class ObjectStorage:
 
     Args:
         url: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. The prefix is optional.
+        retrier: Makes reads and listings wait for a short outage to end.
 
     Raises:
         ValueError: The URL or the provider's environment variables are invalid, or obstore is not installed.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, retrier: ReadRetrier | None = None) -> None:
         check_url(url)
+        self._retrier = retrier
         self._url = url.removesuffix("/")
         self._provider = _SCHEMES[url.partition("://")[0]]
         self._store = _open_store(self._url, self._provider)
@@ -169,16 +181,16 @@ class ObjectStorage:
 
     def read(self, name: str) -> Iterator[bytes]:
         """Yield an object's contents. Raise FileNotFoundError if it does not exist."""
-        size = self._request("read", name, partial(self._store.head, name))["size"]
+        size = self._fetch("read", name, partial(self._store.head, name))["size"]
         # A single request for a large object would exceed the time limit.
         for start in range(0, size, TRANSFER_BYTES):
             end = min(size, start + TRANSFER_BYTES)
-            yield bytes(self._request("read", name, partial(self._store.get_range, name, start=start, end=end)))
+            yield bytes(self._fetch("read", name, partial(self._store.get_range, name, start=start, end=end)))
 
     def names(self, folder: str = "") -> list[str]:
         """Return the sorted names of the objects and folders in a folder."""
         # One overload of this method returns a type from arro3, which is not installed.
-        found = self._request("list", folder, lambda: self._store.list_with_delimiter(folder or None))  # pyright: ignore[reportUnknownMemberType]
+        found = self._fetch("list", folder, lambda: self._store.list_with_delimiter(folder or None))  # pyright: ignore[reportUnknownMemberType]
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
         return sorted(path.rpartition("/")[2] for path in paths)
 
@@ -189,6 +201,13 @@ class ObjectStorage:
         for batch in (paths[:1], paths[1:]):
             if batch:
                 self._request("remove", folder, partial(self._store.delete, batch))
+
+    def _fetch[T](self, verb: str, name: str, call: Callable[[], T]) -> T:
+        """Send a request that changes nothing, and is therefore safe to retry. See `_request`."""
+        request = partial(self._request, verb, name, call)
+        if self._retrier is None:
+            return request()
+        return self._retrier.run(request)
 
     def _request[T](self, verb: str, name: str, call: Callable[[], T]) -> T:
         """Return the result of `call`, a request to obstore, or raise an OSError that holds no credentials.
@@ -264,6 +283,7 @@ def _diagnose(error: BaseException) -> tuple[type[OSError], str]:
     code = next((each for each in codes if each in _ADVICE_BY_CODE), None)
     status = re.search(r"status code: (\d{3})\b", text)
     is_denied = status is not None and status[1] in ("401", "403")
+    phrase = next((each for each in _ADVICE_BY_PHRASE if each in text), "")
 
     if code is not None:
         reason = f"{code}: {_ADVICE_BY_CODE[code]}"
@@ -276,12 +296,18 @@ def _diagnose(error: BaseException) -> tuple[type[OSError], str]:
             fallback = "the server reported an error"
         else:
             fallback = f"obstore raised {type(error).__name__}; check that the endpoint is object storage"
-        reason = next((advice for phrase, advice in _ADVICE_BY_PHRASE.items() if phrase in text), fallback)
+        reason = _ADVICE_BY_PHRASE.get(phrase, fallback)
     if status is not None:
         reason += f" (HTTP status {status[1]})"
 
     if isinstance(error, FileNotFoundError) or code in _MISSING_BUCKET_CODES:
         return FileNotFoundError, reason
+    if code == "InvalidObjectState":
+        return ColdStorageError, reason
     if is_denied or code == "AccessDenied":
         return PermissionError, reason
+    if status is not None and int(status[1]) in TRANSIENT_STATUSES:
+        return TransientError, reason
+    if status is None and phrase in _NETWORK_ADVICE_BY_PHRASE:
+        return NoResponseError, reason
     return OSError, reason
