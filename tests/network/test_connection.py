@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -122,6 +123,17 @@ def connected(dial: Dial | None = None) -> tuple[Connection, Transport, Owner]:
     return connection, Transport(connection), owner
 
 
+async def test_a_lost_connection_frees_its_transport_and_read_buffer() -> None:
+    connection, transport, _ = connected()
+    references = [weakref.ref(each) for each in (transport, connection.get_buffer(-1))]
+    error = OSError("reset by peer")
+    error.__context__ = OSError(transport)  # a real error refers to the transport through its traceback
+    connection.connection_lost(error)
+    del transport, error
+    assert [reference() for reference in references] == [None, None]
+    assert connection.cause == "reset by peer"
+
+
 async def test_frames_of_one_iteration_are_sent_in_one_write() -> None:
     """Frames keep their order, and `flush` writes them without waiting for the end of the iteration."""
     connection, transport, _ = connected()
@@ -182,7 +194,7 @@ async def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
     with pytest.raises(NodeUnreachableError, match="closed before the message was sent"):
         await within(late)
     await within(ending)
-    assert connection.out.backlog == 2 * HIGH_WATER + len(b"13")  # still in the transport
+    assert connection.out.backlog == 0
 
 
 async def test_waiting_senders_let_other_tasks_run() -> None:
