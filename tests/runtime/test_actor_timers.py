@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 
 import pytest
 
+from casty.actor import Actor, Context
 from casty.system import ActorSystem
 from casty.testing import Probe
 from casty.testing.sim.loop import SimulatedLoop
@@ -105,3 +107,29 @@ async def test_an_interval_must_be_positive(system: ActorSystem, wrong: float) -
         probe.context.send_every(wrong, "never")
     with pytest.raises(ValueError, match=r"seconds|0 or more"):
         probe.context.send_when_idle(wrong, "never")
+
+
+async def test_finished_timers_free_their_messages() -> None:
+    class Payload:
+        pass
+
+    alive = weakref.WeakSet[Payload]()
+
+    def new_payload() -> Payload:
+        payload = Payload()
+        alive.add(payload)
+        return payload
+
+    class Scheduler(Actor[Payload]):
+        async def on_start(self) -> None:
+            self.fired = self.context.send_after(1, new_payload())
+            self.canceled = self.context.send_every(5, new_payload())
+
+        async def receive(self, msg: Payload, ctx: Context[Payload]) -> None:
+            self.canceled.cancel()
+
+    async with ActorSystem() as system:
+        await system.spawn(Scheduler)
+        assert len(alive) == 2
+        await asyncio.sleep(2)
+        assert len(alive) == 0
