@@ -68,7 +68,8 @@ class Routes:
             connection.close()
         try:
             async with asyncio.timeout(LINGER_SECONDS):
-                await asyncio.gather(*(connection.closed() for connection in connections))
+                for connection in connections:
+                    await connection.closed()
         except TimeoutError:
             for connection in connections:
                 connection.disown()

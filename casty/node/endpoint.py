@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from casty.base.containers import OrderedSet
 from casty.base.deadlines import Deadlines
 from casty.base.exceptions import for_log
+from casty.base.interrupts import shield_from_ctrl_c
 from casty.base.log_limiter import LogLimiter
 from casty.base.logs import current_node, logger_of
 from casty.base.timer import Timer
@@ -64,6 +65,7 @@ class Endpoint(ABC):
         self.is_ending = False
         """Whether the endpoint is shutting down and no longer opens connections."""
         self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
+        self._shielded_until: asyncio.Task[None] | None = None
         self._on_tick: list[Callable[[], None]] = []
         self._tick_timer = Timer(self.tick)
 
@@ -129,7 +131,15 @@ class Endpoint(ABC):
         task = asyncio.Task(work, loop=self.loop, context=context, eager_start=eager)
         self._tasks.add(task)
         task.add_done_callback(self._forget_task)
+        if self._shielded_until is not None:
+            shield_from_ctrl_c(task, self._shielded_until)
         return task
+
+    def shield_tasks(self, shutdown: asyncio.Task[None]) -> None:
+        """Keep one Ctrl-C from canceling any background task before the `shutdown` task has finished."""
+        self._shielded_until = shutdown
+        for task in self._tasks:
+            shield_from_ctrl_c(task, until=shutdown)
 
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty.base.exceptions import for_log
+from casty.base.interrupts import finish_shutdown
 from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.errors import StorageError, SystemStoppedError
@@ -51,15 +52,6 @@ class Failure:
         failure = StorageError(f"{what} failed on this node: {text_of(error, repr)}")
         failure.__cause__ = error
         self.set_error(failure)
-
-
-async def finish_shutdown(shutdown: Callable[[], Awaitable[None]]) -> None:
-    """Run `shutdown` to completion before propagating a cancellation, so that no sockets or locks leak."""
-    try:
-        await shutdown()
-    except asyncio.CancelledError:
-        await shutdown()
-        raise
 
 
 class CancelScope:
