@@ -9,6 +9,7 @@ from random import Random
 from threading import Thread, current_thread
 from typing import NamedTuple
 
+from casty.archive.outages import NoResponseError
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.process import Process
 
@@ -125,7 +126,7 @@ class ObjectStorage:
         process.threads.sleep(outbound + inbound)
         if failure is not None:
             self._counts[f"bucket: {failure}"] += 1
-            raise OSError(errno.ETIMEDOUT, "the simulated bucket did not respond")
+            raise NoResponseError(errno.ETIMEDOUT, "the simulated bucket did not respond")
         if errors:
             raise errors[0]
         return results[0]
