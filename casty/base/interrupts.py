@@ -53,6 +53,7 @@ def _cancel(
     task = reference()
     if task is None:
         return False
+    # `asyncio.run` cancels the tasks while the loop is stopped. Later cancellations, such as timeouts, apply.
     if task.get_loop().is_running() or not _is_handling_first_ctrl_c():
         return type(task).cancel(task, msg)
     if until is not None:

@@ -68,6 +68,7 @@ class Routes:
             connection.close()
         try:
             async with asyncio.timeout(LINGER_SECONDS):
+                # `gather` would create tasks, which `asyncio.run` cancels after Ctrl-C.
                 for connection in connections:
                     await connection.closed()
         except TimeoutError:

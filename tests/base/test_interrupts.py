@@ -7,6 +7,7 @@ import contextlib
 import signal
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -97,6 +98,45 @@ def test_hooks_can_use_their_node_after_one_ctrl_c(iterations: int, press_ctrl_c
     with pytest.raises(KeyboardInterrupt):
         asyncio.run(main())
     assert events == ["distributed", "newer", "older", "closed"]
+
+
+@dataclass(frozen=True)
+class Export(casty.Job[None]):
+    pass
+
+
+class Exporter(ReplicatedActor[str]):
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        ctx.enqueue(Export())
+
+
+@pytest.mark.real_time
+@pytest.mark.extended
+@pytest.mark.parametrize("worker_on", ["node", "client"])
+def test_running_job_can_finish_after_one_ctrl_c(worker_on: str, press_ctrl_c: Callable[[], None]) -> None:
+    finished: list[Export] = []
+    system = harness.node(size=1)
+
+    async def export(job: Export, ctx: casty.JobContext) -> None:
+        press_ctrl_c()
+        await pass_iterations(20)
+        finished.append(job)
+
+    async def use_node() -> None:
+        await system.wait_ready(harness.BOUND)
+        async with casty.connect([str(system.listen)], cluster=harness.CLUSTER) as client:
+            handle = system if worker_on == "node" else client
+            handle.worker(Export, export, stop_timeout=1)
+            await system.ref("exporter/1", Exporter).send("export")
+            await asyncio.Event().wait()
+
+    async def main() -> None:
+        system.replicate("exporter", Exporter)
+        await asyncio.gather(system.serve(), use_node(), asyncio.Event().wait())
+
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(main())
+    assert finished == [Export()]
 
 
 @pytest.mark.real_time
