@@ -9,8 +9,9 @@
  *
  * 1. Untrusted bytes are split off only by `take`, which checks the bounds. They lie in an immutable `bytes`.
  * 2. It may decline anything, but what it accepts, Python must accept with the same result.
- * 3. An attempt may be abandoned, so it must not call the application's converters or hooks. Only comparisons,
- *    hashes and defaults may be computed twice.
+ * 3. An attempt may be abandoned, so it must not call the application's converters or `migrate`. Hooks, such as
+ *    validators, may run only after `class_names` has accepted the whole value, so that function must decline
+ *    whatever structure `decode` would. Comparisons, hashes and defaults may be computed twice.
  * 4. Any call into Python lets other threads and finalizers run. Own a reference to whatever is used afterward,
  *    and read the size of a list again.
  * 5. Every recursion counts its depth, and every walk over a value's contents calls `count_step`.
@@ -297,6 +298,7 @@ new_bytes(Span data)
 typedef struct {
     PyObject *names; /* a dict that gets every class name as a key, or NULL to check only the structure */
     unsigned steps;
+    unsigned long declined_codes; /* bit n is set to decline the extension code n */
 } Scanner;
 
 static int scan_value(Scanner *self, Span *from, int depth);
@@ -376,6 +378,9 @@ scan_value(Scanner *self, Span *from, int depth)
     }
     if (token.kind == T_STR && self->names != NULL) {
         return check_utf8(token.body);
+    }
+    if (token.kind == T_EXT && (self->declined_codes >> token.code & 1)) {
+        return -1;
     }
     if (token.kind != T_EXT || is_raw(token.code)) {
         return 0;
@@ -1191,7 +1196,7 @@ encode_with_python(Encoder *self, PyObject *value, int depth)
     if (PyTuple_Check(extension) && PyTuple_GET_SIZE(extension) == 2) {
         long code = PyLong_AsLong(PyTuple_GET_ITEM(extension, 0));
         PyObject *body = PyTuple_GET_ITEM(extension, 1);
-        Scanner scanner = {NULL, 0};
+        Scanner scanner = {.names = NULL};
         Py_ssize_t start = self->size;
         if (code >= 1 && code <= EXT_CODE_MAX && PyBytes_CheckExact(body)
             && (is_raw(code) || scan_whole(&scanner, span_of(body), depth + 1) == 0)
@@ -1364,16 +1369,16 @@ decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
     return result_or_decline(value);
 }
 
-/* class_names(data) -> a dict whose keys are all the class names in a value, in order.
+/* class_names(data, declined_codes) -> a dict whose keys are all the class names in a value, in order.
  * A missed name would let a client bypass `TypeFilter`, so any doubt must decline. */
 static PyObject *
-class_names(PyObject *module, PyObject *data)
+class_names(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
 {
-    if (checkpoint == NULL || !PyBytes_CheckExact(data)) {
+    if (checkpoint == NULL || nargs != 2 || !PyBytes_CheckExact(args[0]) || !PyLong_CheckExact(args[1])) {
         Py_RETURN_NOTIMPLEMENTED;
     }
-    Scanner scanner = {PyDict_New(), 0};
-    if (scanner.names != NULL && scan_whole(&scanner, span_of(data), 0) < 0) {
+    Scanner scanner = {.names = PyDict_New(), .declined_codes = PyLong_AsUnsignedLongMask(args[1])};
+    if (scanner.names != NULL && scan_whole(&scanner, span_of(args[0]), 0) < 0) {
         Py_CLEAR(scanner.names);
     }
     return result_or_decline(scanner.names);
@@ -1429,7 +1434,7 @@ exec_module(PyObject *module)
 static PyMethodDef methods[] = {
     {"encode", (PyCFunction)(void (*)(void))encode, METH_FASTCALL, NULL},
     {"decode", (PyCFunction)(void (*)(void))decode, METH_FASTCALL, NULL},
-    {"class_names", class_names, METH_O, NULL},
+    {"class_names", (PyCFunction)(void (*)(void))class_names, METH_FASTCALL, NULL},
     {"decoding_cost", (PyCFunction)(void (*)(void))decoding_cost, METH_FASTCALL, NULL},
     {"configure", configure, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

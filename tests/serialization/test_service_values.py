@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
+from functools import cached_property
 from pathlib import Path, PurePath
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
@@ -333,3 +334,71 @@ class Open(BaseModel, extra="allow"):
 def test_round_trip_does_not_rerun_a_model_hook_on_extra_values(codec: ValueCodec) -> None:
     arrived: Any = codec.decode(codec.encode(Open.model_validate({"seen": [1]})))
     assert (arrived.model_extra, vars(arrived)) == ({"seen": [1, 0]}, {})
+
+
+class Turn(TypedDict):
+    role: str
+    tokens: int
+
+
+class Chat(BaseModel):
+    turns: list[Turn] = []
+    votes: dict[int, int] = {}
+
+
+def test_typed_dict_may_have_its_keys_in_any_order(codec: ValueCodec) -> None:
+    chat = Chat()
+    chat.turns.append({"tokens": 3, "role": "user"})
+    assert repr(codec.decode(codec.encode(chat))) == repr(chat)
+
+
+@pytest.mark.parametrize("fields", [{"turns": [{"tokens": "3", "role": "user"}]}, {"votes": {"1": 2, 1: 3}}])
+def test_dict_whose_keys_or_values_would_be_coerced_is_refused(fields: dict[str, Any]) -> None:
+    with pytest.raises(SerializationError, match="wrong type"):
+        ValueCodec(TypeRegistry()).encode(Chat.model_construct(**fields))
+
+
+class Array:
+    """Like a numpy array, this compares item by item, and the result has no truth value."""
+
+    def __init__(self, items: list[int]) -> None:
+        self.items = items
+
+    def __ne__(self, other: Any) -> Any:
+        return Array([one != another for one, another in zip(self.items, other.items, strict=True)])
+
+    def __bool__(self) -> bool:
+        raise ValueError("the truth value of an array is ambiguous")
+
+
+@dataclass
+class Embedding:
+    vector: Array
+
+    @cached_property
+    def doubled(self) -> Array:
+        return Array([2 * item for item in self.vector.items])
+
+
+@dataclass
+class CheckedEmbedding(Embedding):
+    def __post_init__(self) -> None:
+        assert len(self.doubled.items) == 2
+
+
+class EmbeddingModel(BaseModel, arbitrary_types_allowed=True):
+    vector: Array
+    _hits: int = 0
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+def test_registered_array_works_beside_hooks_and_cached_or_private_attributes(mode: CodecMode) -> None:
+    types = TypeRegistry()
+    types.register(Array, encode=lambda array: array.items, decode=Array)
+    codec = ValueCodec(types, mode)
+    vector = Array([1, 2])
+    cached = Embedding(vector)
+    assert cached.doubled.items == [2, 4]
+    for record in (cached, CheckedEmbedding(vector), EmbeddingModel(vector=vector)):
+        decoded: Any = codec.decode(codec.encode(record))
+        assert decoded.vector.items == [1, 2]

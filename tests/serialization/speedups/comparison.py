@@ -18,7 +18,17 @@ from casty.serialization.relocation import MemberRelocations
 from casty.serialization.type_filter import TypeFilter
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.serialization.inside import compiled_module, using_accelerator
-from tests.serialization.speedups.recipes import FIELDS, WIRE_NAMES, Access, Color, Model, Recipe, Ref, Stream
+from tests.serialization.speedups.recipes import (
+    FIELDS,
+    HOOK_RUNS,
+    WIRE_NAMES,
+    Access,
+    Color,
+    Model,
+    Recipe,
+    Ref,
+    Stream,
+)
 
 DECODERS: Final = ("decode", "decode_request", "decode_live", "decode_limited")
 NOT_TRIVIALLY_CHEAP: Final = b"\x05" * 9
@@ -107,6 +117,18 @@ class Comparison:
             for limit in (100, 1_000_000):
                 assert speedups.value_cost(padded, limit) == decoding_cost(padded, limit), padded
 
+    def count_hooks(self, data: bytes) -> None:
+        """Check that the accelerator runs no hook of a valid value more often than Python does."""
+        for name in DECODERS:
+            HOOK_RUNS.clear()
+            outcome = self._pure.outcome(partial(_decode, name, data))
+            expected = HOOK_RUNS.copy()
+            if not expected or isinstance(outcome, SerializationError):
+                return
+            HOOK_RUNS.clear()
+            self._accelerated.outcome(partial(_decode, name, data))
+            assert expected >= HOOK_RUNS, f"{name} ran {HOOK_RUNS} instead of {expected} for {outcome!r:.500}"
+
     def _compare(self, subject: str, call: Callable[[Side], object]) -> Any:
         expected = self._pure.outcome(call)
         actual = self._accelerated.outcome(call)
@@ -175,6 +197,7 @@ class Target:
             return None
         encoded = writer.encode(Recipe(data[1:]).value())
         if encoded is not None:
+            writer.count_hooks(encoded)
             reader.decode(encoded)
             # The changes are read from the end, so that a fuzzer can vary them and the value separately.
             reader.decode(Recipe(data[:0:-1]).forge(encoded))

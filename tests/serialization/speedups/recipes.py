@@ -6,7 +6,7 @@ import enum
 import struct
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, make_dataclass
+from dataclasses import InitVar, dataclass, field, fields, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final, Literal, NamedTuple
@@ -62,13 +62,43 @@ class LongDefaults:
     c: str = "x" * (p.OPTIONAL_BYTES_MAX - 2)
 
 
+HOOK_RUNS: Final = Counter[str]()
+"""How often the hook of each class has run."""
+
+
 @dataclass
 class Validated:
     a: Any
 
     def __post_init__(self) -> None:
+        HOOK_RUNS["Validated"] += 1
         if self.a is True:
             raise ValueError("a must not be True")
+
+
+@dataclass(frozen=True)
+class Changing:
+    """A record whose hook changes some values every time, and sets an attribute that is not a field."""
+
+    a: Any
+    b: Any = 0
+
+    def __post_init__(self) -> None:
+        HOOK_RUNS["Changing"] += 1
+        vars(self)["kind"] = type(self.a).__name__
+        if type(self.b) is str:
+            vars(self)["b"] += "!"
+
+
+@dataclass
+class Derived:
+    a: Any
+    scale: InitVar[int] = 2
+    size: int = field(init=False)
+
+    def __post_init__(self, scale: int) -> None:
+        HOOK_RUNS["Derived"] += 1
+        self.size = scale
 
 
 @dataclass
@@ -88,6 +118,20 @@ class Pair(NamedTuple):
 class Model(pydantic.BaseModel):
     a: Any
     b: int = 0
+
+
+class ValidatedModel(Model):
+    @pydantic.field_validator("a")
+    @classmethod
+    def reject_true(cls, a: object) -> object:
+        HOOK_RUNS["ValidatedModel"] += 1
+        if a is True:
+            raise ValueError("a must not be True")
+        return a
+
+
+class PrivateModel(Model):
+    _cache: int = 0
 
 
 class Stream:
@@ -122,12 +166,15 @@ def _record_class(width: int) -> Any:
 
 
 # The widths lie around the end of msgpack's short maps, and around the accelerator's FIELDS_MAX.
-DATACLASSES: Final[list[Any]] = [Frozen, Mutable, Slots, Child, LongDefaults, Validated, Migrating]
+DATACLASSES: Final[list[Any]] = [Frozen, Mutable, Slots, Child, LongDefaults, Validated, Changing, Migrating]
 DATACLASSES.extend(map(_record_class, (1, 15, 16, 32, 33)))
 FIELDS: Final[dict[Any, list[str]]] = {
     **{cls: [each.name for each in fields(cls)] for cls in DATACLASSES},
     Pair: ["a", "b"],
+    Derived: ["a"],
     Model: ["a", "b"],
+    ValidatedModel: ["a", "b"],
+    PrivateModel: ["a", "b"],
 }
 """The field names of each record class. Only `a` is required."""
 WIRE_NAMES: Final = {cls: f"t:{cls.__name__}" for cls in (*FIELDS, Color, Access, Stream)}
@@ -162,6 +209,8 @@ WRAPPERS: Final[Sequence[Callable[[Any], object]]] = (
     lambda value: Frozen(1, value),
     lambda value: deque([value]),
     lambda value: defaultdict(list, a=value),
+    lambda value: [Validated(1), value],
+    lambda value: [value, ValidatedModel(a=1)],
     Stream,
 )
 
@@ -248,6 +297,8 @@ class Recipe:
                     vars(record)["undeclared"] = 1
                 if self.one_in(32):
                     vars(record).pop("a", None)
+                if self.one_in(16):
+                    vars(record)["a"] = True  # which hooks and validators reject
                 return record
 
     def forge(self, data: bytes, depth: int = 0) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import traceback
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -22,15 +22,20 @@ from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.serialization.speedups.comparison import DECODERS, Comparison, Target
 from tests.serialization.speedups.recipes import (
+    HOOK_RUNS,
     SIZES,
     WIRE_NAMES,
     Color,
+    Derived,
     Frozen,
+    Migrating,
     Model,
     Mutable,
     Ref,
     Slots,
     Stream,
+    Validated,
+    ValidatedModel,
 )
 from tests.support import seeds
 
@@ -68,6 +73,42 @@ def test_accelerator_accepts_ordinary_values(mode: CodecMode) -> None:
         accepted = comparison.module.accepted
         assert (accepted["encode"], accepted["decode"], accepted["class_names"]) == (2, len(DECODERS), 1), value
         assert accepted["decoding_cost"] > 0
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+def test_records_with_hooks_stay_on_the_accelerator(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    accepted = comparison.module.accepted
+    accepted.clear()
+    data = comparison.encode([Frozen(1), Validated(Frozen(2)), Derived(3), ValidatedModel(a=Validated(4))])
+    assert data is not None
+    assert accepted["encode"] == 4  # with and without a payload, each before and after the test-decoding
+    accepted.clear()
+    comparison.decode(data)
+    assert accepted["decode"] == len(DECODERS)
+
+
+@pytest.mark.parametrize("declined", [deque([1]), Counter("a"), Stream(b""), Migrating(1)], ids=type)
+def test_hook_runs_once_although_the_accelerator_declines_a_later_part(declined: object) -> None:
+    comparison = Comparison(CodecMode.MESSAGE)
+    data = comparison.encode([Validated(1), ValidatedModel(a=1), declined])
+    assert data is not None
+    comparison.count_hooks(data)
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [b"", b"\0\0", b"\x91" * 300 + b"\0", b"\xd6\xff\0\0\0\1"],
+    ids=["truncated", "trailing byte", "too deep", "timestamp"],
+)
+def test_no_hook_runs_for_a_value_with_a_malformed_ending(ending: bytes) -> None:
+    codec = ValueCodec(TypeRegistry())
+    data = codec.encode([*map(Validated, range(100)), 0])
+    assert codec.decode(data)
+    HOOK_RUNS.clear()
+    with pytest.raises(SerializationError):
+        codec.decode(data[:-1] + ending)
+    assert not HOOK_RUNS
 
 
 @pytest.mark.extended
