@@ -99,9 +99,37 @@ def _raise(exc: BaseException) -> NoReturn:
     raise exc
 
 
+def message_of(exc: BaseException) -> str:
+    """Return the text that reports an exception from an actor or a job handler, without its class name.
+
+    An exception group's own text only counts its members, so the first one is added, however deeply it is
+    nested. The result is not truncated, because each destination has its own limit.
+    """
+    text = text_of(exc)
+    if not _is_group(exc):
+        return text
+    return f"{text}: {text_of(exc, _describe_first_leaf)}"
+
+
+def _is_group(exc: object) -> bool:
+    return issubclass(type(exc), BaseExceptionGroup)  # `isinstance` would read `__class__`, which may raise
+
+
+def _describe_first_leaf(group: object) -> str:
+    """Format the first exception in `group` that is not itself a group as "Type: message"."""
+    # A subclass may override `exceptions`. The built-in attribute is never empty, and cannot form a cycle.
+    members_of = vars(BaseExceptionGroup)["exceptions"].__get__
+    leaf = group
+    while _is_group(leaf):
+        leaf = members_of(leaf)[0]
+    kind = type(leaf).__name__
+    text = text_of(leaf)
+    return f"{kind}: {text}" if text else kind
+
+
 def for_asker(exc: BaseException, node_id: str | None, actor: str, message_type: str) -> ActorFailedError:
     """Wrap an actor's exception for the caller of `ask`. Local callers get the original as `__cause__`."""
-    error = ActorFailedError(type(exc).__name__, text_of(exc), node_id, actor, message_type)
+    error = ActorFailedError(type(exc).__name__, message_of(exc), node_id, actor, message_type)
     error.__cause__ = exc
     return error
 
@@ -110,7 +138,7 @@ def for_actor(exc: BaseException) -> Exception:
     """Return `exc` as the Exception that actor hooks expect, wrapping any other BaseException."""
     if isinstance(exc, Exception):
         return exc
-    wrapped = RuntimeError(f"{type(exc).__name__} escaped from the actor's code: {text_of(exc)}")
+    wrapped = RuntimeError(f"{type(exc).__name__} escaped from the actor's code: {message_of(exc)}")
     wrapped.__cause__ = exc
     return wrapped
 

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Final, Literal, NamedTuple
 
 from casty.base import platform
-from casty.base.exceptions import for_user_log
+from casty.base.exceptions import for_user_log, message_of
 from casty.base.text import text_of, truncate_utf8
 
 FAILURES_MAX: Final = 50
@@ -87,7 +87,7 @@ class FailureLog:
     def record_exception(self, source: Source, actor: str, message: str, error: BaseException) -> None:
         """Record an exception from the application's code, if the log is enabled."""
         if self.is_enabled:
-            text = text_of(error)
+            text = message_of(error)
             summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
             self.record(source, actor, message, summary, self.traceback_of(error))
 
