@@ -62,6 +62,8 @@ GROUPS: Final = {
         Operation("ask", 64),
         Operation("document", seconds=0.3, setup="echo"),
         Operation("dataclasses", seconds=0.3, setup="echo"),
+        Operation("models", seconds=0.3, setup="echo"),
+        Operation("validators", seconds=0.3, setup="echo"),
     ),
     "log": (Operation("append", seconds=0.2), Operation("append", 64, seconds=0.2)),
 }

@@ -5,13 +5,20 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Self
+from uuid import UUID
+
+from pydantic import BaseModel, Field, model_validator
 
 from bench.worker import Workload, repeated
 
 DOCUMENT_BYTES: Final = 400_000
 ORDERS: Final = 1000
+USERS: Final = 200
+INVOICES: Final = 40
 
 _WORDS: Final = [
     "the",
@@ -43,6 +50,38 @@ class Order:
     id: int
     customer: str
     lines: list[Line]
+
+
+class User(BaseModel):
+    id: int
+    name: str
+    email: str
+    score: float
+    is_active: bool
+
+
+class Item(BaseModel):
+    sku: str
+    quantity: int = Field(gt=0)
+    price: Decimal
+    note: str | None = None
+
+
+class Invoice(BaseModel):
+    id: UUID
+    issued_at: datetime
+    user: User
+    items: list[Item]
+
+    @model_validator(mode="after")
+    def check_items(self) -> Self:
+        if not self.items:
+            raise ValueError("an invoice needs at least one item")
+        return self
+
+
+class Statement(BaseModel):
+    invoices: list[Invoice]
 
 
 def make_document(size: int = DOCUMENT_BYTES) -> dict[str, Any]:
@@ -80,6 +119,40 @@ def make_orders() -> list[Order]:
         Order(number, f"customer-{random.randrange(10**6)}", [make_line() for _ in range(random.randint(1, 3))])
         for number in range(ORDERS)
     ]
+
+
+def make_users(count: int = USERS) -> list[User]:
+    """Return flat pydantic models that have no validators."""
+    return [
+        User(
+            id=number,
+            name=f"user {number}",
+            email=f"user-{number}@example.com",
+            score=number / 7,
+            is_active=number % 2 == 0,
+        )
+        for number in range(count)
+    ]
+
+
+def make_statement() -> Statement:
+    """Return a pydantic model with `INVOICES` invoices, each of which has a validator and five more models."""
+    random = Random(1)
+
+    def make_item() -> Item:
+        price = Decimal(random.randrange(10**5)) / 100
+        return Item(sku=f"SKU-{random.randrange(10**5)}", quantity=random.randint(1, 9), price=price)
+
+    invoices = [
+        Invoice(
+            id=UUID(int=random.getrandbits(128)),
+            issued_at=datetime(2027, 1, 1, tzinfo=UTC) + timedelta(hours=user.id),
+            user=user,
+            items=[make_item() for _ in range(4)],
+        )
+        for user in make_users(INVOICES)
+    ]
+    return Statement(invoices=invoices)
 
 
 async def echoing[T](echo: Callable[[T], Awaitable[object]], value: T) -> Workload:

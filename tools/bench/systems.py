@@ -101,8 +101,8 @@ PEERS: Final = (
         "gRPC",
         "grpc_aio",
         ("echo",),
-        "grpcio grpcio-tools",
-        note="grpc.aio; the document travels as JSON text, and the dataclasses are converted to protobuf",
+        "grpcio grpcio-tools pydantic",
+        note="grpc.aio; the document and pydantic models travel as JSON text, and dataclasses as protobuf",
     ),
     System(
         "pickle",

@@ -23,6 +23,8 @@ TITLES: Final = {
     ("remote", "ask"): "remote ask",
     ("remote", "document"): "echo 400 kB of JSON",
     ("remote", "dataclasses"): "echo 1,000 dataclasses",
+    ("remote", "models"): "echo 200 pydantic models",
+    ("remote", "validators"): "echo 40 validated invoices",
     ("log", "append"): "append_command",
     ("tpcc", "mix"): "TPC-C mix",
 }

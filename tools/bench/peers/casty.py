@@ -13,7 +13,16 @@ from typing import Any
 from child import Child
 
 from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters, for_each
-from bench.payloads import Order, echoing, make_document, make_orders
+from bench.payloads import (
+    Order,
+    Statement,
+    User,
+    echoing,
+    make_document,
+    make_orders,
+    make_statement,
+    make_users,
+)
 from bench.worker import TIMEOUT_SECONDS, Cluster, Options, Roles, Worker, ask, repeated, start_worker
 from casty import (
     TLS,
@@ -255,7 +264,7 @@ async def server(options: Options) -> AsyncIterator[Worker]:
         yield Worker(ready=str(node.listen))
 
 
-class Echo(Actor[dict[str, Any] | list[Order]]):
+class Echo(Actor[dict[str, Any] | list[Order] | list[User] | Statement]):
     """An actor that replies with its message."""
 
     async def receive(self, msg: object, ctx: Context[Any]) -> None:
@@ -276,6 +285,8 @@ async def echo(options: Options) -> AsyncIterator[Worker]:
         workloads = {
             "document": await echoing(actor.ask, make_document()),
             "dataclasses": await echoing(actor.ask, make_orders()),
+            "models": await echoing(actor.ask, make_users()),
+            "validators": await echoing(actor.ask, make_statement()),
         }
         yield Worker(workloads, others={"server": [server.pid]})
 

@@ -1,6 +1,6 @@
-"""`grpc.aio`, with the document as JSON text and the orders as protobuf messages.
+"""`grpc.aio`, with the document and the pydantic models as JSON text, and the orders as protobuf messages.
 
-Both sides convert between the wire and the application's dicts or dataclasses, as they do with Casty.
+Both sides convert between the wire and the application's own objects, as they do with Casty.
 """
 
 from __future__ import annotations
@@ -11,11 +11,24 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import grpc
+from pydantic import TypeAdapter
 
-from bench.payloads import Line, Order, echoing, make_document, make_orders
+from bench.payloads import (
+    Line,
+    Order,
+    Statement,
+    User,
+    echoing,
+    make_document,
+    make_orders,
+    make_statement,
+    make_users,
+)
 from bench.worker import Options, Worker, start_worker
 
 PROTOS: Final = grpc.protos("bench/peers/orders.proto")
+USERS_ADAPTER: Final = TypeAdapter(list[User])
+STATEMENT_ADAPTER: Final = TypeAdapter(Statement)
 
 
 def encode_document(document: object) -> bytes:
@@ -47,9 +60,15 @@ async def echo(options: Options) -> AsyncIterator[Worker]:
     ):
         echo_document = channel.unary_unary("/Echo/Document", encode_document, json.loads)
         echo_orders = channel.unary_unary("/Echo/Orders", encode_orders, decode_orders)
+        echo_users = channel.unary_unary("/Echo/Users", USERS_ADAPTER.dump_json, USERS_ADAPTER.validate_json)
+        echo_statement = channel.unary_unary(
+            "/Echo/Statement", STATEMENT_ADAPTER.dump_json, STATEMENT_ADAPTER.validate_json
+        )
         workloads = {
             "document": await echoing(echo_document, make_document()),
             "dataclasses": await echoing(echo_orders, make_orders()),
+            "models": await echoing(echo_users, make_users()),
+            "validators": await echoing(echo_statement, make_statement()),
         }
         yield Worker(workloads, others={"server": [child.pid]})
 
@@ -62,6 +81,12 @@ async def server(options: Options) -> AsyncIterator[Worker]:
     methods = {
         "Document": grpc.unary_unary_rpc_method_handler(reply, json.loads, encode_document),
         "Orders": grpc.unary_unary_rpc_method_handler(reply, decode_orders, encode_orders),
+        "Users": grpc.unary_unary_rpc_method_handler(
+            reply, USERS_ADAPTER.validate_json, USERS_ADAPTER.dump_json
+        ),
+        "Statement": grpc.unary_unary_rpc_method_handler(
+            reply, STATEMENT_ADAPTER.validate_json, STATEMENT_ADAPTER.dump_json
+        ),
     }
     listener = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Echo", methods)])
     port = listener.add_insecure_port("127.0.0.1:0")

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
-from bench.payloads import echoing, make_document, make_orders
+from bench.payloads import echoing, make_document, make_orders, make_statement, make_users
 from bench.worker import Options, Worker, start_worker
 
 
@@ -38,6 +38,8 @@ async def echo(options: Options) -> AsyncIterator[Worker]:
             workloads = {
                 "document": await echoing(call, make_document()),
                 "dataclasses": await echoing(call, make_orders()),
+                "models": await echoing(call, make_users()),
+                "validators": await echoing(call, make_statement()),
             }
             yield Worker(workloads, others={"server": [child.pid]})
 
