@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 from casty import __version__
 from casty.actor import ActorRef, Operation
 from casty.base.addresses import split_address
-from casty.base.exceptions import safe_exception, text_of
+from casty.base.exceptions import message_of, safe_exception
 from casty.runtime.tracing import Instrumentation
 
 try:
@@ -114,7 +114,7 @@ class Spans(Instrumentation):
         except Exception as error:
             span.record_exception(safe_exception(error))
             span.set_attribute("error.type", type(error).__qualname__)
-            span.set_status(trace.StatusCode.ERROR, text_of(error))
+            span.set_status(trace.StatusCode.ERROR, message_of(error))
             raise
         finally:
             if not is_destroyed:

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from casty.base.exceptions import line_of, text_of
+from casty.base.exceptions import line_of, message_of
 from casty.errors import (
     ActorFailedError,
     ActorUnavailableError,
@@ -147,7 +147,7 @@ class FailureMonitor:
 
     def _report(self, address: str, error: BaseException) -> None:
         for expectation in reversed(_expectations):
-            if isinstance(error, expectation.error_type) and expectation.pattern.search(text_of(error)):
+            if isinstance(error, expectation.error_type) and expectation.pattern.search(message_of(error)):
                 expectation.errors.append(error)
                 return
         if self._has_failed:
