@@ -11,7 +11,8 @@
  * 2. It may decline anything, but what it accepts, Python must accept with the same result.
  * 3. An attempt may be abandoned, so it must not call the application's converters or `migrate`. Hooks, such as
  *    validators, may run only after `class_names` has accepted the whole value, so that function must decline
- *    whatever structure `decode` would. Comparisons, hashes and defaults may be computed twice.
+ *    whatever structure `decode` would, except for duplicate keys. Comparisons, hashes and defaults may be
+ *    computed twice.
  * 4. Any call into Python lets other threads and finalizers run. Own a reference to whatever is used afterward,
  *    and read the size of a list again.
  * 5. Every recursion counts its depth, and every walk over a value's contents calls `count_step`.

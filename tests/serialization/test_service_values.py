@@ -364,8 +364,10 @@ class Array:
     def __init__(self, items: list[int]) -> None:
         self.items = items
 
-    def __ne__(self, other: Any) -> Any:
-        return Array([one != another for one, another in zip(self.items, other.items, strict=True)])
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: Any) -> Any:
+        return Array([one == another for one, another in zip(self.items, other.items, strict=True)])
 
     def __bool__(self) -> bool:
         raise ValueError("the truth value of an array is ambiguous")
@@ -383,12 +385,15 @@ class Embedding:
 @dataclass
 class CheckedEmbedding(Embedding):
     def __post_init__(self) -> None:
-        assert len(self.doubled.items) == 2
+        self.head = Array(self.vector.items[:1])
 
 
 class EmbeddingModel(BaseModel, arbitrary_types_allowed=True):
     vector: Array
-    _hits: int = 0
+    _head: Array
+
+    def model_post_init(self, context: object, /) -> None:
+        self._head = Array(self.vector.items[:1])
 
 
 @pytest.mark.parametrize("mode", CodecMode)
@@ -402,3 +407,8 @@ def test_registered_array_works_beside_hooks_and_cached_or_private_attributes(mo
     for record in (cached, CheckedEmbedding(vector), EmbeddingModel(vector=vector)):
         decoded: Any = codec.decode(codec.encode(record))
         assert decoded.vector.items == [1, 2]
+
+    changed = EmbeddingModel(vector=vector)
+    changed._head = Array([9])
+    with pytest.raises(SerializationError, match="private attributes"):
+        codec.encode(changed)

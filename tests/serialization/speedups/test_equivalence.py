@@ -31,6 +31,7 @@ from tests.serialization.speedups.recipes import (
     Migrating,
     Model,
     Mutable,
+    PrivateModel,
     Ref,
     Slots,
     Stream,
@@ -80,7 +81,9 @@ def test_records_with_hooks_stay_on_the_accelerator(mode: CodecMode) -> None:
     comparison = Comparison(mode)
     accepted = comparison.module.accepted
     accepted.clear()
-    data = comparison.encode([Frozen(1), Validated(Frozen(2)), Derived(3), ValidatedModel(a=Validated(4))])
+    data = comparison.encode(
+        [Frozen(1), Validated(Frozen(2)), Derived(3), PrivateModel(a=3), ValidatedModel(a=Validated(4))]
+    )
     assert data is not None
     assert accepted["encode"] == 4  # with and without a payload, each before and after the test-decoding
     accepted.clear()
