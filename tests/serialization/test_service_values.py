@@ -390,7 +390,7 @@ class CheckedEmbedding(Embedding):
 
 class EmbeddingModel(BaseModel, arbitrary_types_allowed=True):
     vector: Array
-    _head: Array
+    _head: Array = PrivateAttr()
 
     def model_post_init(self, context: object, /) -> None:
         self._head = Array(self.vector.items[:1])
