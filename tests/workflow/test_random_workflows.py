@@ -1,13 +1,18 @@
-"""Random workflows under crashes and failovers behave like a plain run of the same function."""
+"""Random workflows under crashes and failovers behave like a plain run of the same function.
+
+Random sagas, which messages and deadlines cancel, end fully done or fully undone.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,11 +21,12 @@ import pytest
 
 import casty
 from casty.testing import run_with_faults
-from casty.workflow import Flow, Workflow
+from casty.workflow import Flow, JobFailedError, Workflow, WorkflowEndedError
 from tests.support import seeds
 
 ACCOUNTS = ("a", "b", "c", "fees")
 OVERDRAFT = 50
+ITEMS = range(4)
 
 
 @dataclass(frozen=True)
@@ -139,11 +145,72 @@ class PlainRun:
         self.timers.append(msg)
 
 
+@dataclass(frozen=True)
+class Book(casty.Job[None]):
+    key: str
+    item: int
+    timeout = 10
+
+
+@dataclass(frozen=True)
+class Release(casty.Job[None]):
+    key: str
+    item: int
+    timeout = 10
+
+
+class RandomSaga(Workflow[str | None, str]):
+    """Books the `ITEMS` in steps that a `str` or a deadline may cancel, and releases them if one fails."""
+
+    starts_with = type(None)
+
+    @staticmethod
+    async def run(flow: Flow) -> str:
+        random = Random(flow.key)
+        to_release: list[Release] = []
+        for items in batched(ITEMS, random.randint(1, 3)):
+            results = await flow.jobs(
+                f"book {items}",
+                [Book(flow.key, item) for item in items],
+                cancel_on=str if random.random() < 0.8 else (),
+                cancel_after=timedelta(seconds=random.random()) if random.random() < 0.3 else None,
+                return_exceptions=True,
+            )
+            for item, failure in zip(items, results, strict=True):
+                if failure is None or failure.may_have_acted:
+                    to_release.append(Release(flow.key, item))
+            reasons = [failure.reason for failure in results if isinstance(failure, JobFailedError)]
+            if reasons:
+                await flow.jobs("release", to_release)
+                return reasons[0]
+        return "done"
+
+
+class Bookings:
+    """A slow, unreliable service. A booking takes effect at the end of its attempt, and a release at once."""
+
+    def __init__(self, random: Random) -> None:
+        self.items = defaultdict[str, set[int]](set)
+        self._random = random
+
+    async def book(self, job: Book, ctx: casty.JobContext) -> None:
+        if self._random.random() < 0.3:
+            raise casty.Retry(0.5)
+        await asyncio.sleep(self._random.random())
+        self.items[job.key].add(job.item)
+        if self._random.random() < 0.1:
+            raise ConnectionError("the reply was lost")
+
+    async def release(self, job: Release, ctx: casty.JobContext) -> None:
+        self.items[job.key].discard(job.item)
+
+
 @pytest.mark.extended
 @seeds(2)
 def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int) -> None:
     keys: list[str] = []
     audits: set[str] = set()
+    bookings = Bookings(Random(seed))
 
     async def audit(job: Audit, ctx: casty.JobContext) -> None:
         audits.add(job.label)
@@ -153,12 +220,21 @@ def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int)
         system.replicate("account", Account)
         system.worker(Halve, halve)
         system.worker(Audit, audit)
+        RandomSaga.declare(system, "saga")
+        system.worker(Book, bookings.book, concurrency=20)
+        system.worker(Release, bookings.release)
 
     async def begin(system: casty.DistributedActorSystem, random: Random) -> None:
         key = str(random.getrandbits(64))
         await system.ref(f"random/{key}", RandomWorkflow).ask(None)
+        saga = system.ref(f"saga/{key}", RandomSaga)
+        await saga.ask(None)
         keys.append(key)
-        await asyncio.sleep(2)
+        await asyncio.sleep(2 * random.random())
+        if random.random() < 0.5:
+            with suppress(WorkflowEndedError):
+                await saga.ask("cancel")
+        await asyncio.sleep(1)
 
     async def check(system: casty.DistributedActorSystem) -> None:
         assert keys
@@ -170,5 +246,11 @@ def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int)
                 address = f"account/{key}-{account}"
                 assert await system.ref(address, Account).ask(Add(0)) == plain.balances[address]
             assert {label for label in audits if label.startswith(f"{key} ")} == plain.audits
+
+        endings = {key: await RandomSaga.result_of(system.ref(f"saga/{key}")) for key in keys}
+        await asyncio.sleep(2)  # An attempt that a release had overtaken would end now.
+        for key, ending in endings.items():
+            assert ending in ("done", "cancelled", "timeout")
+            assert bookings.items[key] == (set(ITEMS) if ending == "done" else set())
 
     run_with_faults(setup, begin, check, seeds=[seed], seconds=8)

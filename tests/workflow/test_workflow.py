@@ -22,6 +22,7 @@ from casty.workflow import (
     Flow,
     GetHistory,
     GetOutcome,
+    GetWorkflowStatus,
     JobFailedError,
     Workflow,
     WorkflowEndedError,
@@ -325,8 +326,8 @@ def test_instances_finish_despite_faults(seed: int) -> None:
     async def begin(system: DistributedActorSystem, random: Random) -> None:
         key = str(random.getrandbits(64))
         await system.ref(f"trip/{key}", Trip).ask(Plan(["car", "yacht"]))
-        await system.ref(f"expense/{key}", Expense).ask(Decide(is_approved=True))  # It arrives early.
         await system.ref(f"expense/{key}", Expense).ask(Submit(500))
+        await system.ref(f"expense/{key}", Expense).ask(Decide(is_approved=True))
         keys.append(key)
         await asyncio.sleep(1)
 
@@ -420,3 +421,58 @@ async def test_the_time_limit_interrupts_a_long_replay_and_names_the_function(
         await system.ref("endless/1", Endless).ask(None)
         await until(lambda: "took longer than" in caplog.text)
     assert f"{__file__}:" in caplog.text and "Endless.run" in caplog.text
+
+
+def test_run_must_not_be_an_instance_method() -> None:
+    async def run(self: object, flow: Flow) -> None:
+        pass
+
+    invoice: Any = type("Invoice", (Workflow,), {"run": run})
+    with pytest.raises(TypeError, match=r"Invoice\.run must be a static method"):
+        invoice.declare(DistributedActorSystem("127.0.0.1", 0), "invoice")
+
+
+async def test_job_that_once_enqueued_leaves_a_dead_letter_that_runs_it_again(app: Application) -> None:
+    async def enqueue(ctx: Any) -> None:
+        ctx.enqueue(Work("refused"))
+        ctx.enqueue(Work("canceled")).cancel()
+
+    async def run(flow: Flow) -> object:
+        await flow.once("enqueue", enqueue)
+        return (await flow.job("a", Work("a"))).label
+
+    with expect_failure(Exception, match="no") as failures:
+        await app.start(run)
+        assert await app.result() == "a"
+        assert len(failures) == 1
+        await cli(app.system, "actors", "jobs", "--retry-all", f"{Work.__module__}:Work", "--yes")
+        await asyncio.sleep(2)
+    assert sorted(app.labels) == ["a", "refused", "refused"]
+
+
+async def test_finally_block_does_not_change_the_status_of_a_waiting_instance(app: Application) -> None:
+    async def run(flow: Flow) -> None:
+        missing = ["signature"]
+        try:
+            flow.set_status(missing)
+            await flow.sleep("wait", HOUR)
+        finally:
+            missing.clear()
+            flow.set_status("closed")
+
+    await app.start(run)
+    assert await app.ref.ask(GetWorkflowStatus()) == ["signature"]
+    await app.result()
+    assert await app.ref.ask(GetWorkflowStatus()) == "closed"
+
+
+async def test_status_cannot_be_set_in_an_action_that_replays_skip(app: Application) -> None:
+    async def run(flow: Flow) -> None:
+        async def action(ctx: object) -> None:
+            flow.set_status("paid")
+
+        await flow.once("pay", action)
+
+    with expect_failure(RuntimeError, match="after the step"):
+        await app.start(run)
+        await app.cluster.advance(hours=1)

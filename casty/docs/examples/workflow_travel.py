@@ -43,6 +43,8 @@ class Plan:
 class Trip(Workflow[Plan, list[str]]):
     """Book every item. If one fails, cancel whatever may have been booked, in reverse order."""
 
+    starts_with = Plan
+
     @staticmethod
     async def run(flow: Flow) -> list[str]:
         plan = await flow.receive("plan", Plan)
@@ -105,6 +107,7 @@ class Decide:
 class Expense(Workflow[Submit | Decide, str]):
     """Ask for approval daily for three days, pay if the expense is approved, and report the verdict."""
 
+    starts_with = Submit
     keep_for = timedelta(days=90)
 
     @staticmethod

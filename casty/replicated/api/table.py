@@ -152,6 +152,13 @@ def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:
     return table
 
 
+def detached_values[K, V](table: Table[K, V], start: K, stop: K, copy: Callable[[V], V]) -> list[V]:
+    """Return the values of `table.range(start, stop)` as new objects, whose changes are not saved."""
+    state = state_of(table)
+    encoded_keys = state.encoded_keys(state.encode_key(start), state.encode_key(stop))
+    return [state.detached_value(encoded_key, copy) for encoded_key in encoded_keys]
+
+
 def _differ(found: object, key: object) -> bool:
     """Return whether two unequal keys with the same encoding are really distinct.
 

@@ -116,6 +116,18 @@ class TableState[K, V]:
                 self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
         return self.touched.get(encoded_key)
 
+    def detached_value(self, encoded_key: bytes, copy: Callable[[V], V]) -> V:
+        """Return the value of an existing row as a new object, whose changes are not saved.
+
+        A row that this message has not used is decoded afresh. Any other is passed to `copy`.
+        """
+        if encoded_key in self.touched:
+            return copy(self.touched[encoded_key][1])
+        row = self.stored_row(encoded_key)
+        if row is None or self._rows is None:
+            raise KeyError(encoded_key)
+        return cast("V", self._rows.decode(split_row(row)[1]))
+
     def key_at(self, encoded_key: bytes, sought: object = None) -> Any:
         """Return a row's decoded key, or `ABSENT` if the row does not exist.
 
