@@ -31,6 +31,7 @@ DUMPS = {
     "spaces and lines": "\n".join(SENT[at : at + 7].hex(" ") for at in range(0, len(SENT), 7)),
     "comments": f"# a hello\n{hello('n1').hex()}\n\n# and a heartbeat\n{heartbeat('n1', 1).hex()}\n",
     "0x and commas": ", ".join(f"0x{byte:02x}" for byte in SENT),
+    "annotations that look like bytes": f"{SENT[:2].hex()}  04 is the type\n{SENT[2:].hex()}",
     "colons": SENT.hex(":"),
     "an escaped string": "".join(f"\\x{byte:02x}" for byte in SENT),
 }
@@ -43,7 +44,7 @@ def test_hex_is_read_in_many_formats(name: str) -> None:
 
 
 def test_dumps_of_other_programs_are_read() -> None:
-    """The dump layouts of xxd, hexdump -C, od, wire-dump and the specification all yield the same frames."""
+    """The dump layouts of other programs, of wire-dump and of the specification all yield the same frames."""
     rows = [(at, SENT[at : at + 16]) for at in range(0, len(SENT), 16)]
     text = ["".join(chr(b) if 32 <= b < 127 else "." for b in row) for _, row in rows]
     pairs = [" ".join(row[i : i + 2].hex() for i in range(0, len(row), 2)) for _, row in rows]
@@ -57,10 +58,51 @@ def test_dumps_of_other_programs_are_read() -> None:
         "od": [f"{at:06x} {row.hex(' '):<47}  >{sent}<" for (at, row), sent in zip(rows, text, strict=True)]
         + [f"{len(SENT):06x}"],
         "own": [f"{at:04x} | {row.hex(' '):<47} | {sent}" for (at, row), sent in zip(rows, text, strict=True)],
+        "Wireshark's stream": [
+            f"    {at:08X}  {half:<48}   {sent[:8]} {sent[8:]}"
+            for (at, _), half, sent in zip(rows, halves, text, strict=True)
+        ],
+        "Wireshark's selection": [f"{at:04x}   {row.hex(' ')}" for at, row in rows],
         "the specification": [f"    {row.hex(' '):<35}  what it says" for _, row in rows],
     }
     for name, lines in shapes.items():
         assert frames(events("\n".join(lines).encode())) == [hello("n1"), heartbeat("n1", 1)], name
+
+
+def run_tshark(connection: TcpBuilder, *options: str) -> bytes:
+    command = ["tshark", "-n", "-r", "-", *options]
+    return subprocess.run(command, input=connection.file(), capture_output=True, check=True).stdout
+
+
+@pytest.mark.extended
+@pytest.mark.needs("tshark")
+@pytest.mark.parametrize("options", [(), ("-q",)])
+def test_stream_that_tshark_follows_has_the_frames_of_both_directions(options: tuple[str, ...]) -> None:
+    request = heartbeat("n1", 1)
+    connection = TcpBuilder().greet().send(request[:5]).send(heartbeat("n2", 2), back=True).send(request[5:])
+    dump = run_tshark(connection, *options, "-z", "follow,tcp,hex,0")
+    assert frames(events(dump)) == frames(events(connection.file()))
+    directions = [(event.source, event.target) for event in frame_events(dump)]
+    assert directions == [("n1", "n2"), ("n2", "n1"), ("n2", "n1"), ("n1", "n2")]
+    assert not bad_regions(events(dump))
+
+
+@pytest.mark.extended
+@pytest.mark.needs("tshark")
+def test_dump_whose_streams_cannot_be_separated_is_refused() -> None:
+    connection = TcpBuilder().greet()
+    dump = run_tshark(connection, "-q", "-z", "follow,tcp,hex,0")
+    dumps = {
+        "lost indentation": dump.replace(b"\t", b""),
+        "two streams": dump * 2,
+        "whole packets": run_tshark(connection, "-x"),
+        "another format": run_tshark(connection, "-q", "-z", "follow,tcp,ascii,0"),
+    }
+    connection.skip(9).send(heartbeat("n1", 1)).send(heartbeat("n2", 2), back=True)
+    dumps["a lost packet"] = run_tshark(connection, "-q", "-z", "follow,tcp,hex,0")
+    for name, text in dumps.items():
+        assert any("the capture file instead" in region.expected for region in bad_regions(events(text))), name
+        assert set(frames(events(text))) <= {hello("n1"), hello("n2")}, name
 
 
 def test_an_error_in_hex_text_is_shown_with_its_place() -> None:

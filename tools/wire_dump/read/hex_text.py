@@ -35,13 +35,20 @@ class NotHex(NamedTuple):
     expected: str
 
 
-def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
-    """Yield the bytes of each line. Stop with a `NotHex` at the first line that is not hex."""
+def numbered_lines(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
+    """Yield the number and the text of each line that is neither blank nor a comment."""
+    for number, line in enumerate(lines, 1):
+        text = line.decode("utf-8", "replace").rstrip("\r\n")
+        if text.partition("#")[0].strip():
+            yield number, text
+
+
+def read_hex(lines: Iterator[tuple[int, str]]) -> Iterator[bytes | NotHex]:
+    """Yield the bytes of each numbered line. Stop with a `NotHex` at the first line that is not hex."""
     canonical = False
-    texts = (raw.decode("utf-8", "replace").rstrip("\r\n") for raw in lines)
-    for number, text in enumerate(texts, 1):
+    for number, text in lines:
         bare = text.partition("#")[0] if "|" not in text and ">" not in text else text
-        if not bare.strip() or bare.strip() == "*":
+        if bare.strip() == "*":
             continue
         if _TCPDUMP.match(bare):
             yield NotHex(number, 0, text, _TCPDUMP_ADVICE)
@@ -53,7 +60,7 @@ def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
         else:
             match = _NUMBERED.fullmatch(bare) or _EXPLAINED.fullmatch(_strip_punctuation(bare))
         if match is None:
-            if any(_TCPDUMP.match(following) for following in islice(texts, _TCPDUMP_LOOKAHEAD)):
+            if any(_TCPDUMP.match(following) for _, following in islice(lines, _TCPDUMP_LOOKAHEAD)):
                 yield NotHex(number, 0, text, _TCPDUMP_ADVICE)
             else:
                 yield NotHex(number, _first_wrong(bare), text, "pairs of hex digits")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from wire_dump.errors import SourceError, UsageError
@@ -18,7 +20,7 @@ from wire_dump.read.capture import MAGICS, Corruption, Packet, SkipCounter, read
 from wire_dump.read.connections import ConnectionTracker
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.hex_text import LINE_BYTES_MAX as HEX_LINE_BYTES_MAX
-from wire_dump.read.hex_text import NotHex, read_hex
+from wire_dump.read.hex_text import NotHex, numbered_lines, read_hex
 from wire_dump.read.input import PEEK_BYTES, Input, compression_of, decompress
 from wire_dump.read.merge import Packets, merge_captures
 from wire_dump.read.naming import NodeNames, named
@@ -26,6 +28,7 @@ from wire_dump.read.pcapng import read_pcapng
 from wire_dump.read.pipe import Pipe, Tick, is_pipe
 from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 from wire_dump.read.traces import Clock, from_trace
+from wire_dump.read.wireshark import TSHARK_PREAMBLE, read_dump, starts_dump
 
 _PCAPNG: Final = b"\x0a\x0d\x0d\x0a"
 _HEX_TEXT: Final = re.compile(rb"[\t\n\r\x20-\x7e\x80-\xff]*")
@@ -56,6 +59,8 @@ def kind_of(start: bytes) -> Kind:
     if start.lstrip()[:1] == b"{" and b'"casty-trace"' in start:
         return Kind.TRACE
     if _HEX_TEXT.fullmatch(start) and (_HEX_START.match(start) or _TCPDUMP_TEXT in start):
+        return Kind.HEX
+    if TSHARK_PREAMBLE.match(start.decode("ascii", "replace")):
         return Kind.HEX
     return Kind.RAW
 
@@ -260,29 +265,46 @@ def _from_guessed(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
 
 def _from_hex(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
     del clock
+    lines = numbered_lines(iter(lambda: data.line(HEX_LINE_BYTES_MAX), b""))
+    first = next(lines, None)
+    if first is not None:
+        _, text = first
+        read = _from_wireshark if starts_dump(text) else _from_one_way_hex
+        yield from read(chain([first], lines), resync)
+
+
+def _from_one_way_hex(lines: Iterator[tuple[int, str]], resync: bool) -> Iterator[Event]:
     direction = FrameSplitter(whole=not resync, resync=resync)
-    for item in read_hex(iter(lambda: data.line(HEX_LINE_BYTES_MAX), b"")):
+    for item in read_hex(lines):
         if isinstance(item, NotHex):
-            at = item.column
-            got = f"{item.text[at : at + 20]!r} in line {item.line}, column {at + 1}"
-            following = "the rest of the text is not read"
-            shown, start = _around(item.text, at)
-            yield BadBytes(
-                0.0,
-                1,
-                None,
-                None,
-                direction.received,
-                item.expected,
-                got,
-                start=start,
-                end=start + 1,
-                next=following,
-                text=shown,
-            )
+            yield _unreadable_line(item, direction.received)
             return
         yield from _as_events(direction.feed(item))
     yield from _as_events(direction.finish())
+
+
+def _from_wireshark(lines: Iterator[tuple[int, str]], resync: bool) -> Iterator[Event]:
+    # The first byte may not start a frame: the dump may be of a whole packet, or start in mid-connection.
+    new_splitter = partial(FrameSplitter, trusted=False, whole=not resync, resync=resync)
+    directions: dict[tuple[str, str], FrameSplitter] = defaultdict(new_splitter)
+    for item in read_dump(lines):
+        if isinstance(item, NotHex):
+            yield _unreadable_line(item, sum(direction.received for direction in directions.values()))
+            return
+        direction = directions[item.source, item.target]
+        yield from _as_events(direction.feed(item.data), item.source, item.target)
+    for (source, target), direction in directions.items():
+        yield from _as_events(direction.finish(), source, target)
+
+
+def _unreadable_line(error: NotHex, offset: int) -> BadBytes:
+    at = error.column
+    got = f"{error.text[at : at + 20]!r} in line {error.line}, column {at + 1}"
+    following = "the rest of the text is not read"
+    shown, start = _around(error.text, at)
+    return BadBytes(
+        0.0, 1, None, None, offset, error.expected, got, start=start, end=start + 1, next=following, text=shown
+    )
 
 
 def _around(text: str, column: int) -> tuple[str, int]:
@@ -291,12 +313,14 @@ def _around(text: str, column: int) -> tuple[str, int]:
     return text[start : start + 100], column - start
 
 
-def _as_events(items: Iterable[FoundFrame | BadRegion]) -> Iterator[Event]:
+def _as_events(
+    items: Iterable[FoundFrame | BadRegion], source: str | None = None, target: str | None = None
+) -> Iterator[Event]:
     for item in items:
         if isinstance(item, FoundFrame):
-            yield FrameEvent(0.0, 1, None, None, item.frame, item.offset)
+            yield FrameEvent(0.0, 1, source, target, item.frame, item.offset)
         else:
-            yield BadBytes(0.0, 1, None, None, *item)
+            yield BadBytes(0.0, 1, source, target, *item)
 
 
 def _from_sender(events: Iterable[Event]) -> Iterator[Event]:
@@ -304,7 +328,7 @@ def _from_sender(events: Iterable[Event]) -> Iterator[Event]:
     a node id.
     """
     for event in events:
-        if isinstance(event, FrameEvent | BadBytes):
+        if isinstance(event, FrameEvent | BadBytes) and event.source is None:
             event.source = "sender"
         yield event
 
