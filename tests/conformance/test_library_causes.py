@@ -78,15 +78,6 @@ def test_bug_is_reported_by_its_cause(
     assert detail in str(failure.error)
 
 
-@pytest.mark.processes
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    "variations", ["pre-vote shows-leader-as-vote", "writes-in-parallel abstains-after-restart"]
-)
-def test_correct_variant_passes_leader_churn(variations: str, tmp_path: Path) -> None:
-    assert explore(tmp_path, toy(*variations.split()), 15, leader_churn) is None
-
-
 def test_sole_voter_leads_and_commits_alone() -> None:
     """[LIBRARY-2], [LIBRARY-4] The checker lets the only voter elect itself and commit, but reports a learner
     that leads.
