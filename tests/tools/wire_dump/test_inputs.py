@@ -85,6 +85,7 @@ def test_stream_that_tshark_follows_has_the_frames_of_both_directions(options: t
     directions = [(event.source, event.target) for event in frame_events(dump)]
     assert directions == [("n1", "n2"), ("n2", "n1"), ("n2", "n1"), ("n1", "n2")]
     assert not bad_regions(events(dump))
+    assert frames(events(b"$ tshark -r x.pcap\n" + dump)) == frames(events(dump))
 
 
 @pytest.mark.extended
@@ -101,7 +102,7 @@ def test_dump_whose_streams_cannot_be_separated_is_refused() -> None:
     connection.skip(9).send(heartbeat("n1", 1)).send(heartbeat("n2", 2), back=True)
     dumps["a lost packet"] = run_tshark(connection, "-q", "-z", "follow,tcp,hex,0")
     for name, text in dumps.items():
-        assert any("the capture file instead" in region.expected for region in bad_regions(events(text))), name
+        assert any("the capture file instead" in region.next for region in bad_regions(events(text))), name
         assert set(frames(events(text))) <= {hello("n1"), hello("n2")}, name
 
 

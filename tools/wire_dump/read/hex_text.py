@@ -33,12 +33,13 @@ class NotHex(NamedTuple):
     column: int
     text: str
     expected: str
+    advice: str = ""
 
 
 def numbered_lines(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:
     """Yield the number and the text of each line that is neither blank nor a comment."""
     for number, line in enumerate(lines, 1):
-        text = line.decode("utf-8", "replace").rstrip("\r\n")
+        text = line.decode("utf-8-sig", "replace").rstrip("\r\n")
         if text.partition("#")[0].strip():
             yield number, text
 

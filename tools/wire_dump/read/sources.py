@@ -28,7 +28,7 @@ from wire_dump.read.pcapng import read_pcapng
 from wire_dump.read.pipe import Pipe, Tick, is_pipe
 from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 from wire_dump.read.traces import Clock, from_trace
-from wire_dump.read.wireshark import TSHARK_PREAMBLE, read_dump, starts_dump
+from wire_dump.read.wireshark import TSHARK_PREAMBLE, TSHARK_TITLE, read_dump, starts_dump
 
 _PCAPNG: Final = b"\x0a\x0d\x0d\x0a"
 _HEX_TEXT: Final = re.compile(rb"[\t\n\r\x20-\x7e\x80-\xff]*")
@@ -60,7 +60,7 @@ def kind_of(start: bytes) -> Kind:
         return Kind.TRACE
     if _HEX_TEXT.fullmatch(start) and (_HEX_START.match(start) or _TCPDUMP_TEXT in start):
         return Kind.HEX
-    if TSHARK_PREAMBLE.match(start.decode("ascii", "replace")):
+    if _HEX_TEXT.fullmatch(start) and (TSHARK_TITLE in start or TSHARK_PREAMBLE.match(start.decode("latin-1"))):
         return Kind.HEX
     return Kind.RAW
 
@@ -265,11 +265,12 @@ def _from_guessed(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
 
 def _from_hex(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
     del clock
+    has_tshark_title = TSHARK_TITLE in data.peek(PEEK_BYTES)
     lines = numbered_lines(iter(lambda: data.line(HEX_LINE_BYTES_MAX), b""))
     first = next(lines, None)
     if first is not None:
         _, text = first
-        read = _from_wireshark if starts_dump(text) else _from_one_way_hex
+        read = _from_wireshark if has_tshark_title or starts_dump(text) else _from_one_way_hex
         yield from read(chain([first], lines), resync)
 
 
@@ -301,6 +302,8 @@ def _unreadable_line(error: NotHex, offset: int) -> BadBytes:
     at = error.column
     got = f"{error.text[at : at + 20]!r} in line {error.line}, column {at + 1}"
     following = "the rest of the text is not read"
+    if error.advice:
+        following += f"; {error.advice}"
     shown, start = _around(error.text, at)
     return BadBytes(
         0.0, 1, None, None, offset, error.expected, got, start=start, end=start + 1, next=following, text=shown

@@ -15,6 +15,9 @@ from wire_dump.read.hex_text import NotHex
 TSHARK_PREAMBLE: Final = re.compile(r"\s*(?:={20}|Follow: |Filter: |Node [01]: |\d+ +-?\d+\.\d{6})")
 """The start of a line of tshark's header, or of the list of packets that it prints first without `-q`."""
 
+TSHARK_TITLE: Final = b"Follow: tcp,"
+"""The text that identifies tshark's dump of a stream, even after a pasted prompt or warning."""
+
 _ROW: Final = re.compile(
     r"(?P<indent>\s*)(?P<offset>[0-9A-Fa-f]{4,8}) {2,3}"
     r"(?P<hex>[0-9A-Fa-f]{2}(?: {1,2}[0-9A-Fa-f]{2}){0,15})(?: {2}(?P<text>.*))?"
@@ -60,9 +63,11 @@ def read_dump(lines: Iterable[tuple[int, str]]) -> Iterator[Row | NotHex]:
     for number, text in lines:
         row = _ROW.fullmatch(text.rstrip())
         if row is None:
+            if indent_of_side_0 is None and not _ADDRESS.match(text):
+                continue  # Anything may precede the stream, such as a prompt or a warning.
             is_second_stream = bool(next_offsets) and "Follow: " in text
             if is_second_stream or not TSHARK_PREAMBLE.match(text):
-                yield NotHex(number, 0, text, f"{_EXPECTED_STREAM}; {_ADVICE}")
+                yield NotHex(number, 0, text, _EXPECTED_STREAM, _ADVICE)
                 return
             if node := _ADDRESS.match(text):
                 addresses[int(node["side"])] = node["address"]
@@ -76,10 +81,10 @@ def read_dump(lines: Iterable[tuple[int, str]]) -> Iterator[Row | NotHex]:
         data = bytes.fromhex(row["hex"])
         if offset != next_offsets.get(side, offset):
             expected = f"the offset {next_offsets[side]:08X}, in one TCP stream with one direction indented"
-            yield NotHex(number, row.start("offset"), text, f"{expected}; {_ADVICE}")
+            yield NotHex(number, row.start("offset"), text, expected, _ADVICE)
             return
         if _GAP.match(data):
-            yield NotHex(number, row.start("hex"), text, f"a stream without missing packets; {_ADVICE}")
+            yield NotHex(number, row.start("hex"), text, "a stream without missing packets", _ADVICE)
             return
         next_offsets[side] = offset + len(data)
         yield Row(addresses[side], addresses[1 - side], data)
