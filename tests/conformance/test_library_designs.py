@@ -38,6 +38,7 @@ DESIGNS = [
     "refuses-once",
     "pre-vote refuses-once retries-to-former-leader",
     "follower-fetches",
+    "follower-fetches applies-one-entry-per-tick",
     "orders-leaders-by-node",
 ]
 """Each design is a combination of variations of `library_adapter.py`."""
@@ -78,11 +79,22 @@ LOST_NO_OP = (
     Step(Action.DELIVER, 1, 2, crash_before_sync=True),
 )
 
+COMMIT_ONE_ENTRY = (
+    Step(Action.PROPOSE, 1),
+    *round_trips(1, 2, 3, 2, 3),
+    Step(Action.TIMEOUT, 1),
+    *round_trips(1, 2, 3, 2, 3),
+)
+
+# A follower that applies entries only on a tick is then several entries behind.
 LOST_FETCH = (
     Step(Action.TIMEOUT, 1),
-    *round_trips(1, 2, 3),
+    *round_trips(1, 2, 3, 2, 3),
+    *COMMIT_ONE_ENTRY * 3,
+    Step(Action.PROPOSE, 1),
     Step(Action.DELIVER, 3, 1),
     Step(Action.LOSE, 1, 3),
+    Step(Action.LOSE, 3, 1),
 )
 
 UNEQUAL_LOGS = (
