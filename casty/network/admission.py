@@ -123,7 +123,7 @@ class AdmissionControl:
         self._node.refused[reason] += 1
         self._log.warning(f"refused {who}: {text}", key=(reason, identity), burst=20 if reason == "role" else 1)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._throttle.cancel()
 
     # ------------------------------------------------------------------------------------------ connections

@@ -146,7 +146,7 @@ class Endpoint(ABC):
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("a task of this node failed", exc_info=for_log(error), extra={"node": self.known_as})
 
-    async def end_tasks(self) -> None:
+    async def cancel_tasks(self) -> None:
         """Cancel all background tasks and wait for them to finish."""
         for task in self._tasks:
             task.cancel()

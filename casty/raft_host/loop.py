@@ -77,7 +77,7 @@ class RaftLoop:
         try:
             has_more = self._step()
         except Exception as error:
-            self.end()
+            self.abort()
             self._failed(error)
             return
         self._is_due = False
@@ -110,7 +110,7 @@ class RaftLoop:
         self._is_due = True
         self._loop.call_soon(self.run)
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Stop stepping the core and discard the queued events."""
         self.raft = None
         self._inbox.clear()

@@ -224,7 +224,7 @@ class Lookups(MeshObserver):
         for search in self.requests.lost(connection):
             search.answered(connection, None)
 
-    def end(self, error: CastyError) -> None:
+    def abort(self, error: CastyError) -> None:
         """Fail all lookups in progress with `error`."""
         for search in list(self.open):
             search.fail(error)

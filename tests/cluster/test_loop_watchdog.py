@@ -44,7 +44,7 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
         await until(lambda: blocks(caplog, ""))
         assert lag.sum > 0.3
     finally:
-        watchdog.end()
+        watchdog.stop()
     assert "the machine is overloaded, or code outside of actors is too slow (" in blocks(caplog, "")[0]
 
 

@@ -122,7 +122,7 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
 async def test_ending_the_raft_loop_takes_effect_in_the_middle_of_a_step() -> None:
     """Events that were already posted are dropped, and the timer is cancelled."""
     core = Core()
-    raft_loop, _ = loop_of(core, lambda ready: raft_loop.end())
+    raft_loop, _ = loop_of(core, lambda ready: raft_loop.abort())
     core.deadline = 0
     raft_loop.post(cast("Any", 1))
     await asyncio.sleep(0)

@@ -218,14 +218,14 @@ class Applier:
         """Record that the node's ordinary actors, which the callbacks may use, are about to stop."""
         self._callback.on_actors_stopping()
 
-    def end(self, error: CastyError) -> None:
+    def abort(self, error: CastyError) -> None:
         """Stop after the current command, and fail all waiting calls with `error`."""
         self._has_ended = True
         self._backlog.clear()
-        self._callback.end()
-        self.in_store.end(error)
-        self._callback.applied.end(error)
-        self.snapshotter.end(error)
+        self._callback.stop()
+        self.in_store.abort(error)
+        self._callback.applied.abort(error)
+        self.snapshotter.abort(error)
 
     async def run_callbacks(self) -> None:
         """Run the user's apply and snapshot callbacks until stopped or canceled."""
@@ -370,7 +370,7 @@ class Applier:
         if not self._has_ended:
             failure = StorageError(why)
             failure.__cause__ = cause
-            self.end(failure)
+            self.abort(failure)
             self._fatal(failure)
         if isinstance(cause, EXIT_EXCEPTIONS):
             raise_from_loop(cause)

@@ -229,7 +229,7 @@ class AppliedIndex:
             self._waiting.append((index, done))
         return done
 
-    def end(self, error: CastyError) -> None:
+    def abort(self, error: CastyError) -> None:
         self._ended = self._ended or error
         waiting = self._waiting
         self._waiting = []

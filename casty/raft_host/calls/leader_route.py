@@ -102,7 +102,7 @@ class LeaderRoute(ABC):
             raise _overdue(seconds or 0, reason) from None
 
     async def pause(self) -> None:
-        """Wait until the retry delay passes or the leader changes. Raise an error if `end` was called."""
+        """Wait until the retry delay passes or the leader changes. Raise an error if `abort` was called."""
         if self._ended is None:
             if not self._paused:
                 self._timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
@@ -112,7 +112,7 @@ class LeaderRoute(ABC):
         if self._ended is not None:
             raise self._ended
 
-    def end(self, error: CastyError) -> None:
+    def abort(self, error: CastyError) -> None:
         """Fail the calls that are waiting to retry."""
         self._ended = self._ended or error
         self._resume()

@@ -147,7 +147,7 @@ class ClusterIdentity(MeshObserver):
         for observer in self._leader_observers:
             observer()
 
-    def end(self) -> None:
+    def on_raft_stopped(self) -> None:
         """Forget the leader once Raft has stopped on this node."""
         self._reported_leader = None
 

@@ -290,7 +290,7 @@ class SessionClient:
                 call.done = partial(_and_set, call.done, ended)
                 await ended.wait()
 
-    def end(self, error: CastyError) -> None:
+    def abort(self, error: CastyError) -> None:
         """Close the session and fail all calls with `error`, or CommitUncertainError if they may have run."""
         self.ended = error = self.ended or error
         self._waiting.clear()

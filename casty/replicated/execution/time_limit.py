@@ -153,7 +153,7 @@ class TimeLimit(SliceObserver):
             signal.signal(signal.SIGALRM, self._handler)  # noqa: TID251
             self._has_alarm = True
 
-    def end(self) -> None:
+    def stop(self) -> None:
         if sys.platform != "win32" and self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # noqa: TID251
         self._has_alarm = False

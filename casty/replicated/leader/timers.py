@@ -70,7 +70,7 @@ class Timers(Delivery, SliceObserver):
         self.next_time = 0
         self._wake()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._alarm.cancel()
 
     def overdue_seconds(self, now: Millis) -> float:

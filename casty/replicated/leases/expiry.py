@@ -63,7 +63,7 @@ class LeaseExpiry(PipelineObserver):
             self._changes[name] = self._node.loop.create_future()
         return self._changes[name]
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._timer.cancel()
 
     def _on_writes(self, writes: Writes | None) -> None:

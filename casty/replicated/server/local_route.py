@@ -51,6 +51,6 @@ class LocalRoute(Route):
     def _deliver(self, frame: RequestFrame, size: int) -> None:
         self._dispatcher.receive_local(frame, size, self._own.receive)
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Fail the requests that are being served locally with CommitUncertainError."""
         self._own.abandon("Raft has stopped on this node")

@@ -211,8 +211,8 @@ async def test_shutdown_fails_all_waiting_callers() -> None:
         saving = b.applier.snapshotter.create()
         await until(lambda: b.applier.snapshotter._wanted is None)
         waiting = b.applier.snapshotter.create()
-        b.applier.end(SystemStoppedError("over"))
-        b.applier.end(SystemStoppedError("twice"))
+        b.applier.abort(SystemStoppedError("over"))
+        b.applier.abort(SystemStoppedError("twice"))
         for future in (saving, waiting):
             with pytest.raises(SystemStoppedError, match="over"):
                 await within(future)
@@ -236,7 +236,7 @@ async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> No
         await until(lambda: b.applier.snapshotter._wanted is None)
         b.commit(2, "b")
         await within(is_applying.wait())
-        b.applier.end(SystemStoppedError("over"))
+        b.applier.abort(SystemStoppedError("over"))
         with pytest.raises(SystemStoppedError, match="over"):
             await within(saving)
 
@@ -247,7 +247,7 @@ async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pyt
         b.may_save.clear()
         await b.ready_for_snapshots()
         await until(lambda: b.applier.snapshotter._saving)
-        b.applier.end(SystemStoppedError("over"))
+        b.applier.abort(SystemStoppedError("over"))
     await asyncio.sleep(0)
     assert caplog.text == ""
 

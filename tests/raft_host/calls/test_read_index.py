@@ -34,7 +34,7 @@ async def test_in_flight_read_ends_when_raft_stops() -> None:
         read = asyncio.ensure_future(host.read_index())
         while not host._requests:
             await asyncio.sleep(0)
-        host.end(SystemStoppedError("the end"), SystemStoppedError("the end"))
+        host.abort(SystemStoppedError("the end"), SystemStoppedError("the end"))
         with pytest.raises(SystemStoppedError, match="the end"):
             await within(read)
 

@@ -490,7 +490,7 @@ def run_slice(limit: time_limit.TimeLimit, transaction: Callable[[], object]) ->
     finally:
         limit.leave()  # under a slow tracer, another alarm can interrupt the first call
         limit.slice_ends()
-        limit.end()
+        limit.stop()
 
 
 @pytest.mark.real_time

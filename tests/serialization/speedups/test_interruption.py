@@ -74,7 +74,7 @@ def is_interrupted_in_c(limit: TimeLimit, call: Call) -> bool:
         return CHECKPOINT in [frame.name for frame in traceback.extract_tb(first.__traceback__)]
     finally:
         limit.slice_ends()
-        limit.end()
+        limit.stop()
 
 
 @pytest.mark.platforms("linux", "darwin", reason="needs SIGALRM")
