@@ -33,7 +33,7 @@ def class_statistics(registry: Registry, stored: Mapping[type, int]) -> dict[str
     """
     assert registry.meter is not None, "`measure` was called"
     cells = registry.cells()
-    busy = [cell for cell in cells if cell.task is not None or cell.inbox is not None]
+    busy = [cell for cell in cells if cell.task is not None or cell.open_mailbox is not None]
     counts = Counter([cell.kind for cell in cells]) + Counter(stored)
     queued = Counter[type]()
     for cell in busy:

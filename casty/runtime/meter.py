@@ -32,10 +32,10 @@ class Metered(Protocol):
     @property
     def kind(self) -> type: ...
 
-    left: int
+    batch_remaining: int
     """The number of messages remaining in the current batch."""
-    mark: tuple[float, int] | None
-    """The time and the value of `left` at the last measurement, or None between batches."""
+    last_measurement: tuple[float, int] | None
+    """The time and the value of `batch_remaining` at the last measurement, or None between batches."""
 
 
 class Meter:
@@ -46,23 +46,23 @@ class Meter:
 
     def begin(self, cell: Metered) -> None:
         """Start timing a batch of messages."""
-        cell.left = BATCH_SIZE
-        cell.mark = perf_counter(), BATCH_SIZE
+        cell.batch_remaining = BATCH_SIZE
+        cell.last_measurement = perf_counter(), BATCH_SIZE
 
     def end(self, cell: Metered) -> None:
         """Add the cell's current batch of messages, if any, to the totals."""
-        if cell.mark is None:
+        if cell.last_measurement is None:
             return
-        started_at, left_at_start = cell.mark
-        cell.mark = None
+        started_at, remaining_at_start = cell.last_measurement
+        cell.last_measurement = None
         totals = self.totals[cell.kind]
         totals.seconds += perf_counter() - started_at
-        totals.messages += left_at_start - cell.left
+        totals.messages += remaining_at_start - cell.batch_remaining
 
     def read(self, busy: Iterable[Metered]) -> dict[type, Totals]:
         """Return the totals by actor class, including the unfinished batches of the `busy` cells."""
         for cell in busy:
-            if cell.mark is not None:
+            if cell.last_measurement is not None:
                 self.end(cell)
-                cell.mark = perf_counter(), cell.left
+                cell.last_measurement = perf_counter(), cell.batch_remaining
         return self.totals

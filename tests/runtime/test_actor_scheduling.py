@@ -32,7 +32,7 @@ async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver(system: Act
     assert cell is not None
     for number in range(10_000):
         await recorder.send(number)
-        backlog_max = max(backlog_max, len(cell.inbox or ()))
+        backlog_max = max(backlog_max, len(cell.open_mailbox or ()))
     assert backlog_max <= 1025 + 128
 
 
