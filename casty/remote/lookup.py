@@ -20,7 +20,7 @@ from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import NodeId
-from casty.remote.name_collisions import CollisionGossip
+from casty.remote.collision_gossip import CollisionGossip
 from casty.runtime.message_types import class_name
 from casty.wire.messages import LookupRequest, LookupResponse
 

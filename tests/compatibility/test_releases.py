@@ -23,7 +23,7 @@ from casty.cluster.system import parts_of
 from casty.raft.types import NodeId
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.replicated.indexes.status import describe_indexes
-from casty.replicated.leader.name_collisions import actor_groups, member_groups
+from casty.replicated.leader.stored_collisions import actor_groups, member_groups
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots
 from casty.testing import check_backup

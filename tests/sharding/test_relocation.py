@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from casty import Actor, Context, DistributedActorSystem, ResultLostError, SerializationError, UnknownTypeError
-from casty.remote.name_collisions import CollisionGossip
+from casty.remote.collision_gossip import CollisionGossip
 from casty.serialization.packing import pack
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import MessageRelocations

@@ -20,9 +20,9 @@ from casty.base.frozen_dates import unpatched
 from casty.base.text import shown
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
+from casty.serialization.collision_advice import collision_advice
 from casty.serialization.extensions import ENCODERS
 from casty.serialization.field_types import check_of
-from casty.serialization.name_collisions import collision_advice
 from casty.serialization.records import is_named_tuple, is_record, record_fields
 from casty.serialization.round_trip import PLAIN
 

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from casty.base.sorted_map import OrderedMap
 from casty.node.node import Node
 from casty.raft_host.members.schemas import MemberSchemas
-from casty.remote.name_collisions import NO_REPORT, CollisionGossip
+from casty.remote.collision_gossip import NO_REPORT, CollisionGossip
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.codecs import Codecs
