@@ -8,6 +8,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from socketserver import TCPServer
 from typing import Final, override
 from urllib.parse import parse_qs, urlsplit
 
@@ -47,6 +48,12 @@ class StubServer(ThreadingHTTPServer):
         self.intercept: Callable[[str], Response | None] = lambda request: None
         """Receives each request, and may return a response to send in place of the normal one."""
         self._objects: dict[str, bytes] = {}
+
+    @override
+    def server_bind(self) -> None:
+        """Bind without looking up the host's name, which takes many seconds where DNS is slow."""
+        TCPServer.server_bind(self)
+        self.server_port = self.socket.getsockname()[1]
 
     def respond(self, method: str, target: str, body: bytes) -> Response:
         request = f"{method} {target}"

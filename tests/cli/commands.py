@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
+import os
 import sys
 from contextlib import redirect_stderr, redirect_stdout
 from typing import NamedTuple
@@ -13,7 +15,7 @@ from casty.cli.main import main
 PAUSE_SECONDS = 0.1
 """The delay between status polls, each of which costs the nodes a noticeable amount of time."""
 
-NOT_FOUND = "" if sys.platform == "win32" else "No such file"
+NOT_FOUND = "" if sys.platform == "win32" else os.strerror(errno.ENOENT)
 """The start of the system's message for a missing file. On Windows it depends on the user's language."""
 
 

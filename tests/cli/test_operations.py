@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import re
@@ -44,7 +45,7 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
             (("members", "add", "n 1"), 64, "a node id must be 1 to 64"),
             (("transfer-leadership", "n9"), 1, "n9 is not a member"),
             (("transfer-leadership", "--timeout", "-1"), 64, "timeout"),
-            (("backup", "create", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
+            (("backup", "create", str(tmp_path / "none" / "file")), 74, os.strerror(errno.ENOENT)),
             # The same check protects /dev/null.
             (("backup", "create", str(tmp_path / "pipe")), 64, "expected a new file"),
             (("backup", "create", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
@@ -167,7 +168,10 @@ async def test_a_command_without_a_cluster_says_why() -> None:
     """The command explains an unreachable address, a missing address and an invalid command line."""
     address = f"127.0.0.1:{free_port()}"
     done = await casty("status", address)
-    assert (done.status, f"{address} cannot be reached: Connection refused" in done.err) == (69, True)
+    assert (done.status, f"{address} cannot be reached: {os.strerror(errno.ECONNREFUSED)}" in done.err) == (
+        69,
+        True,
+    )
     assert (await casty("status")).status == 64
     assert (await casty("status", "nowhere")).status == 64
     assert (await casty("members", "--seeds", address)).status == 64

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import signal
@@ -82,7 +83,9 @@ def test_an_aborted_command_is_not_reported_as_successful() -> None:
 @pytest.mark.real_time
 @pytest.mark.processes
 async def test_a_missing_program_is_reported() -> None:
-    with pytest.raises(OSError, match=r"/no/such/program failed to start: .*(No such file|WinError 2)"):
+    with pytest.raises(
+        OSError, match=rf"/no/such/program failed to start: .*({os.strerror(errno.ENOENT)}|WinError 2)"
+    ):
         await Child.start(["/no/such/program"], {}, print)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -270,9 +272,9 @@ def test_selection_that_matches_no_case_is_refused(patterns: list[str], layers: 
         (["run", "--scale", "-1", "--", "true"], "'-1' is not a number above 0"),
         (["run", "--fast", "--", "true"], "unrecognized arguments: --fast"),
         (["run", "--expect", "not-there.toml", "--", "true"], "--expect not-there.toml: "),
-        (["replay", "not-there"], "not-there: No such file or directory; pass the artifact directory"),
+        (["replay", "not-there"], f"not-there: {os.strerror(errno.ENOENT)}; pass the artifact directory"),
         (["explain", "E-99"], "'E-99' is not a case, rule or invariant"),
-        (["compare", "not-there"], "not-there: No such file"),
+        (["compare", "not-there"], f"not-there: {os.strerror(errno.ENOENT)}"),
         (["run", "E-01", "--out", __file__, "--", "true"], "test_front.py is not a directory"),
         (["replay", "not-there", "--out", __file__ + "/below"], "test_front.py is not a directory"),
         (["list", "E-99"], "'E-99' matches no case"),

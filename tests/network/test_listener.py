@@ -115,13 +115,14 @@ async def test_port_zero_looks_for_a_port_that_is_free_on_every_address(
         host, port = address
         if host == second and len(taken) < collisions:
             taken.append(port)
-            raise OSError(errno.EADDRINUSE, "Address already in use")
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         bind(sock, address)
 
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     monkeypatch.setattr(socket.socket, "bind", bind_or_collide)
     if collisions == math.inf:
-        with pytest.raises(OSError, match=r"cannot listen on 203\.0\.113\.1:\d+: address already in use"):
+        reason = os.strerror(errno.EADDRINUSE).lower()
+        with pytest.raises(OSError, match=rf"cannot listen on 203\.0\.113\.1:\d+: {reason}"):
             await client(node_id="a").serve()
         return
     async with client(node_id="a") as a:
@@ -159,7 +160,7 @@ async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() ->
     address = await one.listen(Address("127.0.0.1", 0))
     await two.listen(address)
     one.start()
-    with pytest.raises(OSError, match=f"cannot listen on {address}: address already in use"):
+    with pytest.raises(OSError, match=f"cannot listen on {address}: {os.strerror(errno.EADDRINUSE).lower()}"):
         two.start()
     for each in (one, two):
         await each.close()

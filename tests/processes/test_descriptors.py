@@ -142,7 +142,7 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
             await asyncio.gather(*greeted)
             assert (await status(waiting[0]))["term"] == term
             assert (await status(unlimited_peer))["term"] == term
-            assert limited.log.count("has paused accepting connections: [Errno 24] Too many open files") == 1
+            assert limited.log.count("has paused accepting connections: [Errno 24]") == 1
             assert "Traceback" not in limited.log
             for peer in waiting:
                 peer.close()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import signal
 from pathlib import Path
 
@@ -26,8 +28,8 @@ FULL_DISK = limit_resource("RLIMIT_FSIZE", 700 << 10)
 """A command prefix that simulates a full disk by limiting the size of files."""
 
 FAILING = [
-    pytest.param(FAILS_ONCE, "Input/output error", marks=traced, id="EIO"),
-    (FULL_DISK, "File too large"),
+    pytest.param(FAILS_ONCE, os.strerror(errno.EIO), marks=traced, id="EIO"),
+    (FULL_DISK, os.strerror(errno.EFBIG)),
 ]
 
 
@@ -84,8 +86,8 @@ def test_disk_error_exits_with_its_status_and_one_log_line(
 @pytest.mark.parametrize(
     ("mode", "under", "reason"),
     [
-        pytest.param("block", FAILS_ONCE, "Input/output error", marks=traced),
-        ("serve", FULL_DISK, "File too large"),
+        pytest.param("block", FAILS_ONCE, os.strerror(errno.EIO), marks=traced),
+        ("serve", FULL_DISK, os.strerror(errno.EFBIG)),
     ],
     ids=["block-EIO", "serve-full disk"],
 )

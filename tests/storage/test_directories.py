@@ -234,7 +234,9 @@ def test_regular_file_is_refused_as_a_data_directory(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"precious")
     for path in (file, file / "below"):
-        with pytest.raises(UnusableStorageError, match=rf"{re.escape(str(path))}: .*Not a directory"):
+        with pytest.raises(
+            UnusableStorageError, match=rf"{re.escape(str(path))}: .*{os.strerror(errno.ENOTDIR)}"
+        ):
             FileStorage.open(path, ME)
     assert file.read_bytes() == b"precious"
 

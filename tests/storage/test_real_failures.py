@@ -63,7 +63,7 @@ def test_full_disk_stops_the_storage_and_keeps_completed_writes(tmp_path: Path, 
     path = tmp_path / "store"
     promised, first, second = output_of([sys.executable, "-c", UNTIL_FULL, str(path), str(limit)])
     what = re.escape(f"{path}: 0000000001.open: writing ") + r"\d+ bytes at offset \d+: "
-    assert re.fullmatch(what + r"\[Errno 27\] File too large", first)
+    assert re.fullmatch(what + r"\[Errno 27\] " + os.strerror(errno.EFBIG), first)
     assert second == f"the operation was not performed because the storage has stopped: {first}"
     store = FileStorage.open(path, ME)
     entries = store.load().entries

@@ -166,7 +166,7 @@ def test_nothing_is_written_after_a_failed_fdatasync(tmp_path: Path) -> None:
     command_line = ["strace", "-y", *inject, "-o", str(trace), sys.executable, "-c", FAILING, str(store)]
     said = output_of(command_line)
     assert said[:3] == ["promised 1", "promised 2", "promised 3"]
-    assert "[Errno 5] Input/output error" in said[3]
+    assert "[Errno 5]" in said[3]
     assert said[4:] == [f"the operation was not performed because the storage has stopped: {said[3]}"] * 4
     lines = [line for line in trace.read_text().splitlines() if "/store" in line]
     assert "(INJECTED)" in lines[-1]
