@@ -25,7 +25,7 @@ from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings
 from casty.cli.output import warn
-from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.cluster.system import DistributedActorSystem, DistributedOptions, parts_of
 from casty.errors import StorageError, UnusableStorageError
 from casty.serialization import speedups
 
@@ -115,36 +115,16 @@ def _log_shutdown(system: DistributedActorSystem) -> None:
 
 
 def create_system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
-    """Build an unstarted system. Raises ValueError for invalid settings or application `options`."""
-    create = partial(
-        DistributedActorSystem,
-        host=settings.host,
-        port=settings.port,
-        seeds=settings.seeds,
-        expected_cluster_size=settings.expected_cluster_size,
-        node_id=settings.node_id,
-        persistence_dir=settings.persistence_dir,
-        advertise=settings.advertise,
-        cluster=settings.cluster,
-        join_only=settings.join_only,
-        heartbeat_interval=settings.heartbeat_interval,
-        election_timeout=settings.election_timeout,
-        transaction_timeout=settings.transaction_timeout,
-        shutdown_timeout=settings.shutdown_timeout,
-        snapshot_every=settings.snapshot_every or None,
-        kept_entries=settings.kept_entries,
-        max_store_size=settings.max_store_size,
-        erase_every=settings.erase_every,
-        archive=settings.archive,
-        archive_days=settings.archive_days,
-        replace_lost_disks=settings.replace_lost_disks,
-        accept_unreadable=settings.accept_unreadable,
-        skip_entries=settings.skip_entries,
-        tls=settings.tls,
-    )
-    # Adding a keyword above breaks the applications that pass it in their options. `member` and
+    """Build an unstarted system, passing each setting to the constructor's parameter of the same name.
+
+    Raises ValueError for invalid settings or application `options`.
+    """
+    parameters = {"host", "port", "seeds", "expected_cluster_size", *DistributedOptions.__optional_keys__}
+    keywords = {name: getattr(settings, name) for name in parameters if hasattr(settings, name)}
+    keywords["snapshot_every"] = settings.snapshot_every or None
+    # A new setting for an old keyword breaks the applications that pass it in their options. `member` and
     # `max_frame_size` stay there for good: they depend on the application's code, not on where it runs.
-    taken = sorted(create.keywords.keys() & options.keys())
+    taken = sorted(keywords.keys() & options.keys())
     if taken:
         raise ValueError(
             f"{OPTIONS} has {taken[0]!r}, which is a setting of the node; remove that key and see `casty "
@@ -152,7 +132,7 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
         )
     try:
         with seeded(settings.random_seed):
-            return create(**options)
+            return DistributedActorSystem(**keywords, **options)
     except TypeError as error:
         raise ValueError(f"{OPTIONS}: {error}") from None
 
