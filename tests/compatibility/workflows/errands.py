@@ -30,6 +30,23 @@ class Fetch(Job[str]):
     label: str
 
 
+@dataclass(frozen=True)
+class FetchWithoutWorker(Job[None]):
+    pass
+
+
+async def wait_to_be_canceled(flow: Flow) -> list[str]:
+    """Take one step that times out, and one that an `int` cancels. This needs Casty 1.4."""
+    reasons: list[str] = []
+    for name, limit in (("short", timedelta(seconds=1)), ("long", None)):
+        flow.set_status(name)
+        try:
+            await flow.job(name, FetchWithoutWorker(), cancel_on=int, cancel_after=limit)
+        except JobFailedError as failure:
+            reasons.append(failure.reason)
+    return reasons
+
+
 async def read_key(ctx: ReplicatedContext[Never]) -> str:
     return ctx.key
 
@@ -66,6 +83,8 @@ class Errand(Workflow[str | int, object]):
                     result = str(failure.error)
             case "failed":
                 await flow.job("fetch", Fetch("refused"))
+            case "cancelable":
+                result = await wait_to_be_canceled(flow)
             case _:
                 pass
         return result

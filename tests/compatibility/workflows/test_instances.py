@@ -14,6 +14,7 @@ from casty.raft.types import NodeId
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.storage import snapshots
 from casty.testing import Cluster, check_backup
+from casty.workflow import GetWorkflowStatus
 from tests.compatibility.releases import DATA
 from tests.compatibility.shop import cli
 from tests.compatibility.workflows.write import FOLDER, load
@@ -69,6 +70,11 @@ async def test_recorded_instances_finish(backup: str, library: str) -> None:
         await system.wait_ready()
         await cli(system, "actors", "resume")
         await errands.finish(system)
+        if backup not in ("v1_2.backup", "v1_3.backup"):
+            cancelable = system.ref("errand/cancelable")
+            assert await cancelable.ask(GetWorkflowStatus()) == "long"
+            await cancelable.ask(7)
+            assert await errands.Errand.result_of(cancelable) == ["timeout", "cancelled"]
 
 
 async def test_a_copy_finishes_its_instances_beside_the_library(cluster: Cluster) -> None:

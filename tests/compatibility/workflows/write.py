@@ -34,6 +34,7 @@ def load(library: str, name: str = "errands") -> Any:
 async def record(library: str, file: str) -> None:
     errands = load(library)
     system = await Cluster().start(1, errands.setup)
+    await system.ref("errand/cancelable").ask("early")
     await errands.start(system)
     await cli(system, "backup", "create", file)
 
