@@ -103,7 +103,7 @@ class Watches:
         for watch in self._open.pop(ref, ()):
             watch.task.cancel()
 
-    def end(self) -> None:
+    def cancel_all(self) -> None:
         """Cancel all of the actor's watches."""
         for ref in list(self._open):
             self.remove(ref)
