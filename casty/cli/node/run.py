@@ -115,7 +115,7 @@ def _log_shutdown(system: DistributedActorSystem) -> None:
 
 
 def create_system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
-    """Build an unstarted system, passing each setting to the constructor's parameter of the same name.
+    """Build an unstarted system, passing on each setting that has the name of one of its options.
 
     Raises ValueError for invalid settings or application `options`.
     """
