@@ -49,11 +49,17 @@ def _keywords(
         meanings[name] = " ".join(text.split())
     # The public signature takes precedence, because it may add a default.
     parameters = {**inspect.signature(function).parameters, **inspect.signature(described).parameters}
-    rows = (
-        (f"`{name}`", "required" if of.default is of.empty else f"`{of.default!r}`", meanings[name])
-        for name, of in parameters.items()
-        if of.kind is not of.VAR_KEYWORD and name != omit
-    )
+    rows: list[Sequence[str]] = []
+    for name, parameter in parameters.items():
+        if parameter.kind is parameter.VAR_KEYWORD or name == omit:
+            continue
+        if name not in meanings:
+            raise ValueError(
+                f"the option {name!r} has no description; "
+                f"add it to the Args section in the docstring of {described.__qualname__}"
+            )
+        default = "required" if parameter.default is parameter.empty else f"`{parameter.default!r}`"
+        rows.append((f"`{name}`", default, meanings[name]))
     yield from table(("option", "default", "meaning"), rows)
 
 
