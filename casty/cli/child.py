@@ -83,7 +83,7 @@ class Child(asyncio.SubprocessProtocol):
         self.ended: asyncio.Future[int] = loop.create_future()
         """Resolves to the exit status, or the negated signal number, once all output has been read.
 
-        Descendants may keep running until `end` is called.
+        Descendants may keep running until `stop` is called.
         """
         self.pid = 0
         self._show = show
@@ -113,11 +113,11 @@ class Child(asyncio.SubprocessProtocol):
             if not child.pid:
                 raise OSError(f"{command[0]} failed to start: {' '.join(child._reports)}")
         except BaseException:
-            await child.end()
+            await child.stop()
             raise
         return child
 
-    async def end(self, number: int = signal.SIGTERM) -> None:
+    async def stop(self, number: int = signal.SIGTERM) -> None:
         """Signal the process tree and wait for it to exit, escalating to SIGKILL after a grace period."""
         self.send(number)
         await self._is_gone.wait()

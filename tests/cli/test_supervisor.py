@@ -96,7 +96,7 @@ async def test_an_unterminated_last_line_is_shown() -> None:
     script = "import sys; print('first'); sys.stderr.write('last'); sys.exit(3)"
     child = await Child.start([sys.executable, "-c", script], {}, lines.append)
     assert await child.ended == 3
-    await child.end()
+    await child.stop()
     assert await child.ready is None
     assert lines == ["first", "last"]
 
@@ -115,4 +115,4 @@ async def test_a_descendant_runs_until_the_tree_is_stopped(behavior: str) -> Non
         assert await lines.get() == "stopping \N{SNOWMAN}"
     finally:
         async with asyncio.timeout(supervisor.STOP_SECONDS - 1):
-            await child.end(signal.SIGTERM if behavior == "obeys" else supervisor.SIGKILL)
+            await child.stop(signal.SIGTERM if behavior == "obeys" else supervisor.SIGKILL)

@@ -176,7 +176,7 @@ class _Demo:
         node = self._nodes[victim]
         await self._load.count()
         open_jobs = self._load.open_receipts
-        await self._end(node, SIGKILL)
+        await self._stop_node(node, SIGKILL)
         before = len(self._load.acknowledged)
         self._view.event(
             f"leader {victim} killed (SIGKILL, process {node.pid}) with {open_jobs} jobs open", "bad"
@@ -208,7 +208,7 @@ class _Demo:
     async def _lose_machine(self, new: str) -> None:
         """Destroy a node and its data, and replace it with a new node."""
         lost = next(node for node in self._cluster.nodes if node.name != self._leader())
-        await self._end(lost, SIGKILL)
+        await self._stop_node(lost, SIGKILL)
         await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)  # noqa: TID251
         self._view.event(f"the machine of {lost.name} is permanently lost: its disk is deleted", "bad")
         await self._start_new([new])
@@ -226,7 +226,7 @@ class _Demo:
         old = [node for node in self._cluster.nodes if node.name in FIRST]
         await self._system.change_members(remove=[node.name for node in old], timeout=STEP_SECONDS)
         for node in old:
-            await self._end(node, signal.SIGTERM)
+            await self._stop_node(node, signal.SIGTERM)
             self._cluster.nodes.remove(node)
         self._view.event(f"the cluster has shrunk to {len(self._nodes)}: {', '.join(self._nodes)}", "good")
         await self._until(lambda: self._leader() is not None, "a leader")
@@ -236,8 +236,8 @@ class _Demo:
         self._cluster.nodes += nodes
         await _start(self._cluster, nodes, self._folder, self._view)
 
-    async def _end(self, node: LocalNode, number: int) -> None:
-        await self._cluster.end(node, number)
+    async def _stop_node(self, node: LocalNode, number: int) -> None:
+        await self._cluster.stop_node(node, number)
         self._statuses.pop(node.name, None)
 
     async def _verify(self) -> str:

@@ -147,9 +147,9 @@ class LocalCluster:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
                     if verb == "kill":
-                        await self.end(node, SIGKILL)
+                        await self.stop_node(node, SIGKILL)
                     else:
-                        await self.end(node, signal.SIGTERM)
+                        await self.stop_node(node, signal.SIGTERM)
             case ["start", *names]:
                 await self.start(self._named(names) or [node for node in self.nodes if not node.runs])
             case ["restart"]:
@@ -189,7 +189,7 @@ class LocalCluster:
             await self._restart([node])
 
     async def _restart(self, nodes: list[LocalNode]) -> None:
-        await asyncio.gather(*(node.child.end() for node in nodes if node.child is not None))
+        await asyncio.gather(*(node.child.stop() for node in nodes if node.child is not None))
         await self.start(nodes)
 
     def _named(self, names: list[str]) -> list[LocalNode]:
@@ -236,7 +236,7 @@ class LocalCluster:
         """Start a node's process and wait until it is listening. Raise CommandError if startup fails."""
         command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
-            await node.child.end()  # a node that has crashed may have left descendants
+            await node.child.stop()  # a node that has crashed may have left descendants
         environment = {**breakpoints.environment(), GRACE_PERIOD: str(self._grace_period)}
         child = await Child.start(command, environment, partial(self._show_output, node))
         node.child = child
@@ -291,14 +291,14 @@ class LocalCluster:
                     self._show("dev", "there is no leader")
                 known = node
 
-    async def end(self, node: LocalNode, number: int) -> None:
+    async def stop_node(self, node: LocalNode, number: int) -> None:
         """Signal a node and wait for it to exit. Raises CommandError if it is not running."""
         if node.child is None or not node.runs:
             raise CommandError(f"{node.name} is not running")
-        await node.child.end(number)
+        await node.child.stop(number)
 
     async def stop(self) -> None:
-        await asyncio.gather(*(node.child.end() for node in self.nodes if node.child is not None))
+        await asyncio.gather(*(node.child.stop() for node in self.nodes if node.child is not None))
 
 
 def _is_ready(status: HttpStatus) -> bool:

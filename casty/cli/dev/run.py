@@ -251,7 +251,7 @@ class _Run:
             work.cancel()
             await asyncio.wait([work])
             self._is_stopping = True
-            await asyncio.gather(*(child.end() for child in self._children))
+            await asyncio.gather(*(child.stop() for child in self._children))
             await self._stop_nodes()
             if not work.cancelled():
                 work.result()
