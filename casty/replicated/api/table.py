@@ -152,6 +152,15 @@ def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:
     return table
 
 
+def detached_value[K, V](table: Table[K, V], key: K, copy: Callable[[V], V]) -> V:
+    """Return `table[key]` as a new object, whose changes are not saved.
+
+    The row must exist. It is passed to `copy` if the current message has used it, and decoded afresh otherwise.
+    """
+    state: TableState[K, V] = state_of(table)
+    return state.detached_value(state.encode_key(key), copy)
+
+
 def detached_values[K, V](table: Table[K, V], start: K, stop: K, copy: Callable[[V], V]) -> list[V]:
     """Return the values of `table.range(start, stop)` as new objects, whose changes are not saved."""
     state = state_of(table)
