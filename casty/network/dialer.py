@@ -37,7 +37,7 @@ class Dialer:
     """Connects to hosts, and remembers which of their addresses failed."""
 
     def __init__(self) -> None:
-        self._lookups: dict[Address, asyncio.Future[list[Any]]] = {}
+        self._lookups: dict[Address, asyncio.Future[list[Address] | Exception]] = {}
         """DNS lookups that are in flight, or that completed after their dial had timed out."""
         self._failed: OrderedDict[Address, dict[str, int]] = OrderedDict()
         """When each IP address of a host last failed, as a sequence number. 0 means never."""
@@ -113,19 +113,20 @@ class Dialer:
         lookup = self._lookups.get(address)
         if lookup is None:
             self._drop_old_lookups()
-            look_up = partial(socket.getaddrinfo, *address, type=socket.SOCK_STREAM)
             try:
-                lookup = run_in_thread(look_up)
+                lookup = run_in_thread(_look_up, address)
             except RuntimeError:  # no thread can start while the interpreter exits, but a client still sends
-                return [Address(str(target[0]), address.port) for *_, target in look_up()]
-            lookup.add_done_callback(_retrieve_exception)
+                lookup = asyncio.Future[list[Address] | Exception]()
+                lookup.set_result(_look_up(address))
             self._lookups[address] = lookup
         try:
-            found = await asyncio.shield(lookup)
+            result = await asyncio.shield(lookup)
         finally:
             if lookup.done() and self._lookups.get(address) is lookup:
                 del self._lookups[address]
-        return [Address(str(target[0]), address.port) for *_, target in found]
+        if isinstance(result, Exception):
+            raise result
+        return list(result)  # a copy, because concurrent dials share one lookup
 
     def _drop_old_lookups(self) -> None:
         if len(self._lookups) >= REMEMBERED_MAX:
@@ -281,6 +282,13 @@ class _PausedProtocol(asyncio.Protocol):
         self._transport.pause_reading()
 
 
-def _retrieve_exception(lookup: asyncio.Future[list[Any]]) -> None:
-    if not lookup.cancelled():
-        lookup.exception()  # avoids asyncio's "never retrieved" warning if the dial has timed out
+def _look_up(address: Address) -> list[Address] | Exception:
+    """Block until a host name is resolved, and return its IP addresses or the error.
+
+    The error is not raised, because asyncio would log it as unhandled if no dial is waiting any more.
+    """
+    try:
+        found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    except Exception as error:
+        return error
+    return [Address(str(target[0]), address.port) for *_, target in found]

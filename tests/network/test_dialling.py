@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import queue
 import socket
 import ssl
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +20,7 @@ from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_o
 from casty.node.address import Address
 from tests.cluster.harness import client, free_port, meshed, until, within
 from tests.network.unreachable import black_hole, fake_dns, listening
+from tests.support import logged
 from tests.support.tls import Authority, authority, wait_for_failed_dials
 
 pytestmark = pytest.mark.usefixtures("no_task_errors")
@@ -126,6 +130,34 @@ async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.Monkey
             await Dialer().connect(Address("hanging.test", 1), 0.05, None)
     finally:
         answer.set()
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+def test_an_abandoned_lookup_that_fails_as_the_loop_stops_logs_nothing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A future that completes in the loop's last iteration never runs its callbacks."""
+    answer = threading.Event()
+    threads = queue.SimpleQueue[threading.Thread]()
+
+    def fail_late(*args: object, **kwargs: object) -> None:
+        threads.put(threading.current_thread())
+        answer.wait(20.0)
+        raise socket.gaierror("no such name")
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail_late)
+    gc.collect()  # discard garbage from earlier tests
+    caplog.clear()
+    with closing(asyncio.new_event_loop()) as loop:
+        with pytest.raises(TimeoutError):
+            loop.run_until_complete(Dialer().connect(Address("slow.test", 1), 0, None))
+        answer.set()
+        threads.get(timeout=20.0).join()
+        loop.stop()
+        loop.run_forever()  # runs one iteration, because the loop is already stopping
+    gc.collect()
+    assert logged(caplog, by="asyncio") == []
 
 
 @pytest.mark.event_loops
