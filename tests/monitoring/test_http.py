@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import re
 import signal
@@ -11,8 +12,10 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from http import HTTPStatus
 from itertools import pairwise
 from pathlib import Path
+from typing import cast
 from uuid import uuid4
 
 import pytest
@@ -35,6 +38,7 @@ from tests.network.inside import node_of
 from tests.processes import nodes as processes
 from tests.replicated import scripts
 from tests.support.browser import page_at
+from tests.support.sockets import send_reset
 from tests.support.steady_loop import use_steady_wall_clock
 
 
@@ -68,6 +72,38 @@ async def test_the_port_answers_only_for_its_own_names() -> None:
         assert node_of(system).refused == {"host": len(foreign)}
         twice = b"GET /status HTTP/1.1\r\nHost: localhost\r\nHost: localhost\r\n\r\n"
         assert (await request(port, twice)).split()[1] == b"400"
+
+
+@pytest.mark.event_loops
+async def test_a_client_may_reset_its_request_or_read_the_answer_late(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """In both cases, the transport has closed by the time that the server would next use it."""
+    asked = asyncio.Event()
+    may_answer = asyncio.Event()
+    answered = asyncio.Event()
+    body = "x" * (8 << 20)  # more than the kernel accepts in one write
+
+    async def answer(*_: object) -> http.Answer:
+        asked.set()
+        await may_answer.wait()
+        answered.set()
+        return http.Answer(HTTPStatus.OK, body.encode())
+
+    monkeypatch.setattr(http.HttpPort, "_answer", answer)
+    async with node(size=1) as system:
+        address = await system.serve_http(0)
+        _, writer = await asyncio.open_connection(*address)
+        writer.write(b"GET / HTTP/1.1\r\n\r\n")
+        await within(asked.wait())
+        send_reset(cast("asyncio.Transport", writer.transport))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        may_answer.set()
+        await within(answered.wait())
+        assert await get(address, "/") == (200, body)
+    gc.collect()  # asyncio reports a task's exception when it frees the task
+    assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
 @pytest.mark.event_loops
