@@ -92,7 +92,7 @@ class Dialer:
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_connection(
-                _PausedProtocol, *target, ssl=context, server_hostname=name
+                PausedProtocol, *target, ssl=context, server_hostname=name
             )
         except BaseException:
             self.record_failure(address, target.host)
@@ -245,10 +245,10 @@ def _error_rank(error: OSError) -> int:
 
 
 def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
-    """Attach a protocol to a transport from `Dialer.connect`. Raise OSError if it has already closed."""
+    """Attach a protocol to the transport of a `PausedProtocol`. Raise OSError if it has already closed."""
     if transport.is_closing():
         raise ConnectionResetError("the peer closed the connection immediately after accepting it")
-    early = cast("_PausedProtocol", transport.get_protocol()).early
+    early = cast("PausedProtocol", transport.get_protocol()).early
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
     while early:
@@ -261,8 +261,11 @@ def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProt
         transport.resume_reading()
 
 
-class _PausedProtocol(asyncio.Protocol):
-    """A placeholder protocol that keeps a connection idle until one attempt has won the race.
+class PausedProtocol(asyncio.Protocol):
+    """A placeholder protocol that keeps a new connection idle until `attach_protocol`.
+
+    If a task is cancelled while it sets up a transport, asyncio closes the transport. A TLS transport that the
+    peer has closed already then becomes unusable, so the real protocol gets it only after the setup.
 
     uvloop starts reading even if `connection_made` pauses the transport, so some data may need buffering.
     """
