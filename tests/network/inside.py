@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.network.address_book import AddressBook
@@ -29,3 +31,8 @@ def identity_of(system: DistributedActorSystem) -> Identity:
 
 def node_of(system: DistributedActorSystem) -> Node:
     return parts_of(system).node
+
+
+def handshakes_of(system: DistributedActorSystem) -> list[asyncio.Task[None]]:
+    """Return the tasks that are setting up the node's incoming connections."""
+    return list(vars(mesh_of(system).listener)["_joining"].values())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import ssl
 import time
@@ -12,33 +13,26 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from casty import TLS, DistributedActorSystem, HandshakeError
+from casty.base import _protocol as p
 from casty.network import mesh as mesh_module
 from casty.network.tls import Certificates, certificate_names
 from casty.raft.types import NodeId
 from tests.cluster.actors import Echo
-from tests.cluster.harness import client, meshed, node, until, within
+from tests.cluster.harness import BOUND, accepted, client, meshed, node, until, within
 from tests.network.inside import routes_of
 from tests.support import logged
-from tests.support.peers import peer_of
+from tests.support.peers import frame, peer_of
 from tests.support.tls import (
     DAY,
     NOW,
     Authority,
     authority,
     renew_by_rename,
+    unverified_context,
     wait_for_failed_dials,
 )
 
 pytestmark = [pytest.mark.event_loops, pytest.mark.usefixtures("no_task_errors")]
-
-
-def unverified_context(tls: TLS) -> ssl.SSLContext:
-    """Return a client context that presents this certificate and accepts any server certificate."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.load_cert_chain(tls.cert, tls.key)
-    return context
 
 
 async def test_nodes_with_certificates_of_one_authority_talk(ca: Authority) -> None:
@@ -51,6 +45,49 @@ async def test_nodes_with_certificates_of_one_authority_talk(ca: Authority) -> N
         await a.spawn(Echo, name="echo")
         ref = await b.lookup("echo")
         assert await ref.ask(bytes(3 << 20)) == bytes(3 << 20)
+
+
+async def test_a_large_reply_counts_as_unsent_until_the_peer_reads_it(ca: Authority) -> None:
+    """MSG-10, PEER-9: The backlog is what limits memory, and its progress shows that a slow peer is alive."""
+    tls = ca.issue("a")
+    message = os.urandom(15 << 20)
+    async with client(tls=tls) as a, peer_of(a, tls=unverified_context(tls)) as peer:
+        await a.spawn(Echo, name="echo")
+        connection = accepted(a, "peer")
+        peer.stop_reading()
+        peer.say(p.ASK_REQ, "echo", {"id": 1, "message": message})
+        await until(lambda: connection.out.is_paused)
+        for _ in range(100):  # time enough to encrypt the whole reply
+            await asyncio.sleep(0)
+        assert connection.out.backlog > len(message) // 4  # the kernel's buffers take a few MiB
+
+        peer.resume_reading()
+        reading = asyncio.create_task(peer.answer(1))
+        backlogs: set[int] = set()
+        while not reading.done():
+            backlogs.add(connection.out.backlog)
+            await asyncio.sleep(0)
+        assert reading.result().payload["value"] == message
+        assert len(backlogs) > 3
+        assert (connection.out.backlog, connection.out.is_paused) == (0, False)
+
+
+@pytest.mark.parametrize("peer_reads", [True, False])
+async def test_a_closing_connection_sends_its_backlog_for_a_limited_time(
+    peer_reads: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """ERROR-2: The last frames arrive, unless the peer does not read them."""
+    monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", BOUND if peer_reads else 0.01)
+    tls = ca.issue("a")
+    async with client(tls=tls) as a, peer_of(a, tls=unverified_context(tls)) as peer:
+        connection = accepted(a, "peer")
+        if not peer_reads:
+            peer.stop_reading()
+        connection.send(frame(p.ASK_RES, "", {"id": 1, "value": bytes(12 << 20)}))
+        connection.close()
+        if peer_reads:
+            assert len((await peer.answer(1)).payload["value"]) == 12 << 20
+        await within(connection.closed())
 
 
 @pytest.mark.parametrize("case", ["no certificate", "another authority", "expired"])

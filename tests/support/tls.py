@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import ssl
 from pathlib import Path
 from typing import NamedTuple
 
@@ -112,3 +113,12 @@ def renew_by_rename(tls: TLS, renewed: TLS) -> None:
     for old, new in ((tls.key, renewed.key), (tls.cert, renewed.cert)):
         Path(new).with_suffix(".copy").write_bytes(Path(new).read_bytes())
         Path(new).with_suffix(".copy").replace(old)
+
+
+def unverified_context(tls: TLS) -> ssl.SSLContext:
+    """Return a client context that presents this certificate and accepts any server certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.load_cert_chain(tls.cert, tls.key)
+    return context
