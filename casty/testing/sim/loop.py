@@ -270,7 +270,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         try:
             await begun
         except BaseException:
-            transport.close()
+            if not transport.is_closing():
+                transport.close()
             raise
         return transport, protocol
 

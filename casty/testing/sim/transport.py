@@ -6,6 +6,7 @@ import asyncio
 from contextvars import copy_context
 from typing import Any
 
+from casty.network.connection import Connection
 from casty.testing.sim.network import End
 
 HIGH_WATER = 64 << 10
@@ -71,7 +72,7 @@ class SimulatedTransport(asyncio.Transport):
             elif self._end.has_ended:
                 self._is_reading = False
                 if not self._protocol.eof_received():
-                    self.close()
+                    self._close()
                 return
         except Exception as error:
             # As in asyncio, the error closes the connection and reaches the loop's exception handler.
@@ -143,6 +144,13 @@ class SimulatedTransport(asyncio.Transport):
     # ------------------------------------------------------------------------------------------------ closing
 
     def close(self) -> None:
+        # Casty's connections may also run over TLS, which is not simulated, so they must follow its rules.
+        if self._is_closing and isinstance(self._protocol, Connection):
+            msg = f"{self._protocol!r} closed its transport twice, which makes a TLS transport unusable"
+            raise RuntimeError(msg)
+        self._close()
+
+    def _close(self) -> None:
         if not self._is_closing:
             self._is_closing = True
             self._is_reading = False
