@@ -247,7 +247,7 @@ def _error_rank(error: OSError) -> int:
 def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
     """Attach a protocol to the transport of a `PausedProtocol`. Raise OSError if it has already closed."""
     if transport.is_closing():
-        raise ConnectionResetError("the peer closed the connection immediately after accepting it")
+        raise ConnectionResetError("the peer closed the connection during its setup")
     early = cast("PausedProtocol", transport.get_protocol()).early
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
@@ -264,8 +264,9 @@ def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProt
 class PausedProtocol(asyncio.Protocol):
     """A placeholder protocol that keeps a new connection idle until `attach_protocol`.
 
-    If a task is cancelled while it sets up a transport, asyncio closes the transport. A TLS transport that the
-    peer has closed already then becomes unusable, so the real protocol gets it only after the setup.
+    If a task is cancelled while it sets up a transport, asyncio closes the transport. If the peer has already
+    closed the connection, that is a second `close`, which makes a TLS transport unusable. So the real protocol
+    is attached only after the setup has finished.
 
     uvloop starts reading even if `connection_made` pauses the transport, so some data may need buffering.
     """

@@ -1,8 +1,8 @@
 """Flow control for writes to a TLS connection (spec MSG-10).
 
-The TLS transports of asyncio and uvloop encrypt all that they are given, and pass it to the socket's transport
-below them. Their `get_write_buffer_size` does not count what waits there. After one large write, they thus
-report an empty buffer, however little the peer reads.
+The TLS transports of asyncio and uvloop encrypt data immediately, and pass it to the underlying socket
+transport, whose buffer `get_write_buffer_size` does not include. After one large write, they report an empty
+buffer even if the peer has read nothing.
 
 `TlsWriter` keeps the data until the transport has room for it, so at most about two pieces go uncounted. Memory
 limits, backpressure and the checks for progress then work as they do without TLS.
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from casty.network.send_queue import HIGH_WATER
 
 PIECE_BYTES = 128 << 10
-"""Maximum size of one write to the transport. On a slow link, progress shows in steps of this size."""
+"""Maximum size of one write to the transport."""
 
 PIECES_MAX = 4
 """Maximum number of pieces to write before yielding to the event loop.
@@ -29,8 +29,8 @@ Until then, it accepts any amount of data, and asyncio logs a warning for each w
 class TlsWriter:
     """The writing half of a TLS transport, with the flow control of a plain socket's transport.
 
-    The transport's protocol must forward `pause_writing` and `resume_writing` to this object. In turn, it calls
-    `on_pause` when more than `HIGH_WATER` bytes are buffered, and `on_resume` when a quarter of that is left.
+    The transport's protocol must forward `pause_writing` and `resume_writing` to this object. The writer calls
+    `on_pause` when it buffers more than `HIGH_WATER` bytes, and `on_resume` when it is down to a quarter of that.
     """
 
     def __init__(
@@ -81,11 +81,11 @@ class TlsWriter:
     def resume_writing(self) -> None:
         """Continue writing to the transport, whose buffer has drained."""
         self._is_transport_full = False
-        # If the socket closes or fails during this callback, asyncio reports the loss of the connection twice.
+        # Defer the writes: if the socket fails during this callback, asyncio reports the loss twice.
         self._loop.call_soon(self._write_pieces)
 
     def _write_pieces(self) -> None:
-        """Move buffered data to the transport while it has room, and then resume or close if that is due."""
+        """Move buffered data to the transport while it has room. Then finish a close, or resume the senders."""
         for _ in range(PIECES_MAX):
             if self._buffer and not self._is_transport_full and not self._transport.is_closing():
                 piece = self._buffer[:PIECE_BYTES]
