@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
 import time
 from pathlib import Path
@@ -70,6 +71,25 @@ async def test_a_large_reply_counts_as_unsent_until_the_peer_reads_it(ca: Author
         assert reading.result().payload["value"] == message
         assert len(backlogs) > 3
         assert (connection.out.backlog, connection.out.is_paused) == (0, False)
+
+
+@pytest.mark.platforms("linux", reason="depends on the kernel's buffer sizes")
+@pytest.mark.parametrize("uses_tls", [True, False])
+async def test_a_slow_reader_shows_progress_long_before_it_has_read_a_mebibyte(
+    uses_tls: bool, ca: Authority
+) -> None:
+    """PEER-9: A node does not read pings under backpressure, so progress is the peer's only sign of life."""
+    tls = ca.issue("a") if uses_tls else None
+    async with client(tls=tls) as a, peer_of(a, tls=tls and unverified_context(tls)) as peer:
+        peer.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+        connection = accepted(a, "peer")
+        connection.send(bytes(15 << 20))
+        for _ in range(100):  # time enough to fill all buffers
+            await asyncio.sleep(0)
+        backlog = connection.out.backlog
+        await peer.reader.readexactly(700 << 10)
+        await until(lambda: connection.out.backlog < backlog or connection.is_closed)
+        assert connection.is_open
 
 
 @pytest.mark.parametrize("peer_reads", [True, False])
