@@ -30,7 +30,7 @@ class TlsWriter:
     """The writing half of a TLS transport, with the flow control of a plain socket's transport.
 
     The transport's protocol must forward `pause_writing` and `resume_writing` to this object. The writer calls
-    `on_pause` when it buffers more than `HIGH_WATER` bytes, and `on_resume` when it is down to a quarter of that.
+    `on_pause` when it buffers more than `HIGH_WATER` bytes, and `on_resume` once a quarter of that remains.
     """
 
     def __init__(
