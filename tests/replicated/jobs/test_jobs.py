@@ -37,6 +37,7 @@ from casty.base import platform
 from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster, expect_failure
 from tests.replicated.inside import calls_of, cut, followers, hold_commits, now, stored, until
+from tests.support import logged
 
 pytestmark = pytest.mark.extended
 
@@ -328,6 +329,29 @@ async def test_a_shutdown_ends_the_attempts(world: World) -> None:
     world.cluster.worker(Pay, lambda job, ctx: 100 * ctx.attempt + job.cents)
     await asyncio.sleep(2)
     assert sorted(await world.ends()) == [2, 101, 209]
+
+
+@pytest.mark.parametrize("members_stop", [True, False])
+async def test_a_stopping_worker_names_the_finished_jobs_that_it_could_not_report(
+    members_stop: bool, world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-80] The members exit while the job is running, so its result has nowhere to go."""
+
+    async def pay(job: Pay, ctx: JobContext) -> int:
+        await asyncio.sleep(job.cents)
+        return job.cents
+
+    async with world.cluster.connect() as client:
+        client.worker(Pay, pay, concurrency=3, stop_timeout=5)
+        reported, late, interrupted = await world.begin(Pay(0), Pay(5), Pay(9))
+        await asyncio.sleep(1)
+        if members_stop:
+            await asyncio.gather(*map(world.cluster.stop, list(world.cluster.systems)))
+    warnings = "".join(line for line in logged(caplog) if "job" in line)
+    assert (f"Pay {late} of owner" in warnings) == members_stop
+    assert reported not in warnings
+    assert interrupted not in warnings
+    assert "cannot be sent" not in warnings
 
 
 @pytest.mark.usefixtures("failing_actors")
