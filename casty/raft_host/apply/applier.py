@@ -215,7 +215,7 @@ class Applier:
         self._callback.on_node_stopping()
 
     def on_actors_stopping(self) -> None:
-        """Record that the node's ordinary actors, which the callbacks may use, are about to stop."""
+        """Record that the actors or tasks that the callbacks may use are about to stop."""
         self._callback.on_actors_stopping()
 
     def abort(self, error: CastyError) -> None:
