@@ -339,16 +339,20 @@ async def test_a_stopping_worker_names_the_finished_jobs_that_it_could_not_repor
 
     async def pay(job: Pay, ctx: JobContext) -> int:
         await asyncio.sleep(job.cents)
+        if job.cents == 4:
+            ctx.report_progress("declined")  # the worker sends this before the result
+            raise DeclinedError
         return job.cents
 
     async with world.cluster.connect() as client:
-        client.worker(Pay, pay, concurrency=3, stop_timeout=5)
-        reported, late, interrupted = await world.begin(Pay(0), Pay(5), Pay(9))
+        client.worker(Pay, pay, concurrency=4, stop_timeout=5)
+        reported, rejected, late, interrupted = await world.begin(Pay(0), Pay(4), Pay(5), Pay(9))
         await asyncio.sleep(1)
         if members_stop:
             await asyncio.gather(*map(world.cluster.stop, list(world.cluster.systems)))
     warnings = "".join(line for line in logged(caplog) if "job" in line)
     assert (f"Pay {late} of owner" in warnings) == members_stop
+    assert (f"Pay {rejected} of owner" in warnings) == members_stop
     assert reported not in warnings
     assert interrupted not in warnings
     assert "cannot be sent" not in warnings
