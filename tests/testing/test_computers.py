@@ -138,6 +138,37 @@ def test_a_writer_that_waits_learns_of_a_reset() -> None:
     assert pair.here.transport.get_write_buffer_size() == 0
 
 
+def test_a_reset_discards_the_data_that_a_slow_link_has_not_transmitted() -> None:
+    pair = Pair()
+    pair.network.quality = Quality(split_chance=0, bytes_per_second=1)
+    for byte in (b"a", b"b", b"c", b"d"):
+        pair.here.transport.write(byte)
+    pair.here.transport.close()
+    pair.pass_time(2.5)
+    pair.network.quality = Quality()
+    pair.there.transport.write(b"data for a closed socket causes a reset")
+    pair.pass_time(10)
+    assert pair.there.got == b"ab"
+    assert [type(error) for error in pair.there.lost] == [ConnectionResetError]
+
+
+@pytest.mark.parametrize("heals_first", [False, True])
+def test_a_reset_discards_the_data_that_a_partition_has_held(*, heals_first: bool) -> None:
+    pair = Pair()
+    pair.network.cut("a", "b")
+    pair.here.transport.write(b"held")
+    pair.here.transport.close()
+    pair.pass_time(1)
+    if heals_first:
+        pair.network.heal("a", "b")  # the reset still comes before the retransmission
+    pair.there.transport.write(b"data for a closed socket causes a reset")
+    pair.pass_time(1)
+    pair.network.heal("a", "b")
+    pair.pass_time(2)
+    assert pair.there.got == b""
+    assert [type(error) for error in pair.there.lost] == [ConnectionResetError]
+
+
 @pytest.mark.parametrize("callback", ["data_received", "eof_received"])
 def test_a_protocol_that_raises_loses_its_connection(callback: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = Pair()

@@ -1,7 +1,8 @@
 """The network between simulated hosts.
 
 It behaves like TCP: data is never lost or reordered while both ends are alive, and a receiver that stops
-reading applies backpressure. A partition delays data until shortly after it heals.
+reading applies backpressure. A partition delays data until shortly after it heals. An end that resets the
+connection discards the data that it has yet to transmit.
 """
 
 from __future__ import annotations
@@ -47,6 +48,16 @@ class Quality(NamedTuple):
     A low rate with a large `window` models a deep buffer, such as a local proxy in front of a slow link: a
     write is accepted at once, but takes a long time to arrive.
     """
+
+
+class Packet(NamedTuple):
+    """Data, the end of the stream or a reset, on its way to the other end of a connection."""
+
+    kind: str
+    data: bytes
+    transmitted_at: float
+    """When the packet leaves its host. On a link with a limited rate, it waits for the packets before it."""
+    arrives_at: float
 
 
 class Network:
@@ -123,8 +134,10 @@ class End:
         self._unread = 0
         self._unacknowledged = 0
         """Bytes that were read here and are not acknowledged yet."""
-        self._in_flight: deque[tuple[float, str, bytes]] = deque()
+        self._in_flight: deque[Packet] = deque()
         self._is_pumping = False
+        self._awaits_retransmission = False
+        """Whether a partition has stopped the packets in flight. They stay here for a while after it heals."""
         self._busy_until = 0.0
         """When a link with a limited rate will have transmitted all the packets sent so far."""
 
@@ -175,30 +188,43 @@ class End:
             )
 
     def send(self, kind: str, data: bytes = b"") -> None:
+        if kind == "reset":
+            self._discard_unsent()
         quality = self._network.quality
         sent_at = self._network.clock.now
         if quality.bytes_per_second is not None:
             sent_at = max(sent_at, self._busy_until) + len(data) / quality.bytes_per_second
             self._busy_until = sent_at
         when = sent_at + self.random.uniform(*quality.latency)
-        self._in_flight.append((when, kind, data))
+        self._in_flight.append(Packet(kind, data, sent_at, when))
         if not self._is_pumping:
             self._is_pumping = True
             self._network.clock.at(when, self.pump)
 
+    def _discard_unsent(self) -> None:
+        """Drop the packets that wait for a slow link or for a partition to heal, as a reset socket does."""
+        now = self._network.clock.now
+        if self._awaits_retransmission or self._network.is_cut(self.here.host, self.there.host):
+            self._in_flight.clear()
+        while self._in_flight and self._in_flight[-1].transmitted_at > now:
+            self._in_flight.pop()
+        self._busy_until = now
+
     def pump(self) -> None:
         """Deliver the packets that are due."""
         self.acknowledge()
+        self._awaits_retransmission = False
         while self._in_flight:
-            when, kind, data = self._in_flight[0]
+            packet = self._in_flight[0]
             if self._network.is_cut(self.here.host, self.there.host):
+                self._awaits_retransmission = True
                 self._network.hold(self)
                 return
-            if when > self._network.clock.now:
-                self._network.clock.at(when, self.pump)
+            if packet.arrives_at > self._network.clock.now:
+                self._network.clock.at(packet.arrives_at, self.pump)
                 return
             self._in_flight.popleft()
-            self.peer.take(kind, data)
+            self.peer.take(packet.kind, packet.data)
         self._is_pumping = False
 
     def take(self, kind: str, data: bytes) -> None:
