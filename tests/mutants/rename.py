@@ -22,7 +22,7 @@ from typing import Final
 
 from casty.cli.console import complain, program
 from tests.mutants.edits import DriftError, Library
-from tests.mutants.table import APPS, DEPLOYS, LIBRARY_PROFILE, REFACTORINGS, SIMULATOR, SUITE, load
+from tests.mutants.table import LIBRARY_TABLES, load
 
 _CODE: Final = re.compile(
     r"^(?:at|find|remove|replace|before|after) = (?:'''.*?'''|[^\n]*)", re.MULTILINE | re.DOTALL
@@ -39,7 +39,7 @@ def main() -> int:
     names = {old: new for old, _, new in pairs}
     problems = list[str]()
     library = Library()
-    for table in (SUITE, LIBRARY_PROFILE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS):
+    for table in LIBRARY_TABLES:
         text = table.read_text(encoding="utf-8")
         table.write_text(renamed(text, names), encoding="utf-8")
         problems += update_addresses(table, library)

@@ -1,7 +1,7 @@
 """The loader for the tables of mutants.
 
 `suite.toml`, `tutorial.toml` and `library.toml` test the conformance suite. `simulator.toml` tests the `core`
-simulator, and each other table tests the simulator that it is named after.
+simulator, and each other table tests the simulator or property test that it is named after.
 """
 
 from __future__ import annotations
@@ -24,6 +24,10 @@ SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
 REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
 DEPLOYS: Final = Path(__file__).with_name("deploys.toml")
+GRACEFUL_STOPS: Final = Path(__file__).with_name("graceful_stops.toml")
+LIBRARY_TABLES: Final = (SUITE, LIBRARY_PROFILE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS, GRACEFUL_STOPS)
+"""The tables whose mutants edit the library, rather than the tutorial's node."""
+
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
 

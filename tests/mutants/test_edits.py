@@ -10,25 +10,11 @@ import pytest
 
 from tests.mutants.edits import DriftError, Edit, Library, Location
 from tests.mutants.rename import renamed, update_addresses
-from tests.mutants.table import (
-    APPS,
-    DEPLOYS,
-    LIBRARY_PROFILE,
-    REFACTORINGS,
-    SIMULATOR,
-    SUITE,
-    TUTORIAL,
-    Mutant,
-    load,
-)
+from tests.mutants.table import LIBRARY_TABLES, TUTORIAL, Mutant, load
 from tests.mutants.tutorial import write_node
 from tests.support import for_each
 
-ENTRIES = [
-    mutant
-    for table in (SUITE, LIBRARY_PROFILE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS)
-    for mutant in load(table)
-]
+ENTRIES = [mutant for table in LIBRARY_TABLES for mutant in load(table)]
 CODE = """
 class Log:
     def end(self, entries):
