@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -14,10 +16,11 @@ from casty import (
     Context,
     NodeUnreachableError,
     SerializationError,
+    UnusableStorageError,
 )
 from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
-from tests.cluster.harness import client, free_port, meshed, pair, until, within
+from tests.cluster.harness import client, free_port, meshed, node, pair, until, within
 from tests.network.inside import node_of
 from tests.support.peers import Listener, peer_of
 
@@ -190,3 +193,39 @@ async def test_actor_creates_refs_through_its_context() -> None:
     async with ActorSystem() as local:
         with pytest.raises(RuntimeError, match="needs a cluster node"):
             local.ref("echo", Echo, node="b")
+
+
+@pytest.mark.parametrize("iterations", [None, 0, 4])
+@pytest.mark.parametrize("identity", ["ephemeral port", "fixed port", "new directory", "stored id"])
+async def test_a_ref_from_before_the_start_keeps_its_hash(
+    identity: str, iterations: int | None, tmp_path: Path
+) -> None:
+    """[ACTOR-33] The ref is first hashed before the node starts, or after some iterations of its startup."""
+    port = free_port() if identity == "fixed port" else 0
+    directory = tmp_path if identity in ("new directory", "stored id") else None
+    if identity == "stored id":
+        async with node(size=1, node_id="stored", persistence_dir=directory):
+            pass
+    a = node(size=1, port=port, persistence_dir=directory)
+    early = await a.spawn(Echo, name="echo")
+    serving = asyncio.create_task(a.serve())
+    for _ in range(0 if iterations is None else iterations + 1):
+        await asyncio.sleep(0)
+    refs: set[ActorRef[Any]] = {early}
+    await until(lambda: a.is_leader)
+    async with client(a, size=1) as b:
+        assert early in refs
+        assert await b.lookup("echo") in refs
+    assert a.node_id == {"fixed port": f"127.0.0.1:{port}", "stored id": "stored"}.get(identity, early.node_id)
+    await a.shutdown()
+    await serving
+
+
+async def test_a_node_does_not_start_under_another_id_than_its_refs_have(tmp_path: Path) -> None:
+    """[ACTOR-33] The data directory gets its owner only after the ref has been hashed."""
+    late = node(size=1, persistence_dir=tmp_path)
+    hash(await late.spawn(Echo))
+    async with node(size=1, node_id="owner", persistence_dir=tmp_path):
+        pass
+    with pytest.raises(UnusableStorageError, match="owner"):
+        await late.serve()
