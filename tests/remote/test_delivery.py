@@ -11,9 +11,10 @@ import pytest
 from casty import Mailbox, MailboxFullError
 from casty.base import _protocol as p
 from casty.network import connection as connection_module
+from casty.runtime.mailbox import EXCESS_BYTES_MAX
 from casty.types import DeadLetter
 from tests.cluster.actors import Counter, Echo, Keeper, Point, spawned
-from tests.cluster.harness import client, meshed, pair, until, within
+from tests.cluster.harness import client, cluster, meshed, pair, until, within
 from tests.support import logged
 from tests.support.actors import Recorder, make_busy
 from tests.support.peers import peer_of
@@ -128,3 +129,55 @@ async def test_undeliverable_message_becomes_a_dead_letter_and_never_raises() ->
         ]
         assert "not registered" in there[2].reason
         assert (a.dead_letter_count, b.dead_letter_count) == (3, 1)
+
+
+class Bounded(Recorder):
+    mailbox = Mailbox(10)
+
+
+async def test_a_members_burst_below_the_bound_is_handled_in_full_and_in_order(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """[ACTOR-5] Together, the bursts exceed the bound, so each must give its space back."""
+    padding = bytes(EXCESS_BYTES_MAX // 500)
+    async with cluster(2) as (a, b):
+        local = await a.spawn(Bounded, name="bounded")
+        remote = await b.lookup("bounded")
+        await a.spawn(Echo, name="echo")
+        for _ in range(2):
+            pause = await make_busy(local)
+            for number in range(300):
+                await remote.send((number, padding))
+            await b.ref("echo", node="n1").ask(None)  # the sends have arrived
+            with pytest.raises(MailboxFullError):
+                await remote.ask("list")
+            waiting = asyncio.create_task(local.send((300, b"")))
+            await asyncio.sleep(1)
+            assert not waiting.done()
+            pause.go.set()
+            await waiting
+            await local.ask("list")
+        assert [number for number, _ in await local.ask("list")] == 2 * list(range(301))
+        assert a.dead_letter_count == 0
+    assert not [line for line in logged(caplog) if "losing messages" in line]
+
+
+@pytest.mark.parametrize(("sender", "kept"), [("member", 10 + 15), ("non-member node", 10)])
+async def test_a_waiting_mailbox_warns_once_when_it_loses_sends(
+    sender: str, kept: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-5] Only a member's sends may exceed the limit, and only by 16 MiB."""
+    async with cluster(2) as (a, b), client(a, size=2) as outsider:
+        local = await a.spawn(Bounded, name="bounded")
+        await a.spawn(Echo, name="echo")
+        source = b if sender == "member" else outsider
+        remote = await source.lookup("bounded")
+        pause = await make_busy(local)
+        for number in range(30):
+            await remote.send(number if number < 10 else bytes(1 << 20))
+        await source.ref("echo", node="n1").ask(None)  # the sends have arrived
+        pause.go.set()
+        assert len(await local.ask("list")) == kept
+        assert a.dead_letter_count == 30 - kept
+    (warning,) = [line for line in logged(caplog) if "losing messages" in line]
+    assert "class Bounded" in warning
