@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.actor import ActorRef
-from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
+from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError, ApplicationError, AskTimeoutError
 from casty.system import ActorSystem
 from tests.support import UnprintableError, settle
 from tests.support.actors import Noted, Sturdy
@@ -117,3 +117,33 @@ def test_the_interpreters_own_exceptions_pass_through(notes: list[str], fatal: t
     loop.run_until_complete(end())
     loop.close()
     assert notes == ["starts"]
+
+
+FIRST = ApplicationError("first")
+SECOND = ApplicationError("second")
+TIMEOUT = AskTimeoutError("no reply")
+
+
+@pytest.mark.usefixtures("failing_actors")
+@pytest.mark.parametrize(
+    ("errors", "raised", "survives"),
+    [
+        ([FIRST, SECOND], ApplicationError, True),
+        ([ExceptionGroup("inner", [FIRST]), SECOND], ApplicationError, True),
+        ([TIMEOUT, ExceptionGroup("inner", [ActorStoppedError("gone")])], ActorFailedError, True),
+        ([TIMEOUT, ExceptionGroup("inner", [KeyError("bug")])], ActorFailedError, False),
+        ([FIRST, KeyError("bug")], ActorFailedError, False),
+        ([FIRST, TIMEOUT], ActorFailedError, False),
+    ],
+)
+async def test_a_group_of_only_rejections_or_only_failed_asks_counts_as_one_of_them(
+    errors: list[Exception], raised: type[Exception], survives: bool, notes: list[str]
+) -> None:
+    """[ACTOR-20], [ACTOR-77] A task group wraps the exceptions that `gather` would raise as they are."""
+    async with ActorSystem() as system:
+        ref = await system.spawn(Noted, notes=notes)
+        with pytest.raises(raised) as caught:
+            await ref.ask(ExceptionGroup("outer", errors))
+        assert (caught.value is FIRST) == (raised is ApplicationError)
+        await settle()
+        assert ("stops" not in notes) == survives
