@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
 
-from casty.actor import Actor, Context
-from casty.errors import ActorNotFoundError, NameTakenError
+from casty.actor import Actor, ActorRef, Context
+from casty.errors import ActorNotFoundError, AskTimeoutError, NameTakenError
 from casty.system import ActorSystem
 from casty.testing import Probe
 from tests.support import logged, settle
@@ -168,3 +169,46 @@ async def test_an_actor_that_has_stopped_keeps_no_state_alive(system: ActorSyste
     await system.stop(ref)
     cell = ref.cell  # type: ignore[attr-defined]  # what a local ref keeps alive
     assert not hasattr(cell, "actor")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+async def test_actors_that_stop_each_other_drain_their_mailboxes(
+    count: int, notes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-27] Each actor stops the next one in a ring, and has another message waiting."""
+
+    async def stop(target: ActorRef[Any], ctx: Context[Any]) -> None:
+        await ctx.system.stop(target)
+
+    async with ActorSystem() as system:
+        refs = [await system.spawn(Noted, notes=notes) for _ in range(count)]
+        start = asyncio.Event()
+        for ref, following in zip(refs, [*refs[1:], refs[0]], strict=True):
+            await ref.send(start)
+            await ref.send(partial(stop, following))
+            await ref.send("last")
+        start.set()
+        await asyncio.sleep(0.1)
+        assert notes.count("handles last") == notes.count("stops") == count
+    assert logged(caplog) == []
+
+
+async def test_stop_still_waits_for_an_actor_that_is_asking_the_caller(notes: list[str]) -> None:
+    """[ACTOR-27] The ask times out, after which the asker can stop while the caller is still waiting."""
+    async with ActorSystem() as system:
+        manager = await system.spawn(Noted, notes=notes, label="manager")
+        session = await system.spawn(Noted, notes=notes, label="session")
+
+        async def ask_manager(ctx: Context[Any]) -> None:
+            with pytest.raises(AskTimeoutError):
+                await manager.ask("hello", timeout=2)
+
+        async def stop_session(ctx: Context[Any]) -> bool:
+            await asyncio.sleep(1)
+            await system.stop(session)
+            return "session stops" in notes
+
+        stopping = asyncio.create_task(manager.ask(stop_session))
+        await settle()
+        await session.send(ask_manager)
+        assert await stopping
