@@ -130,6 +130,31 @@ async def test_members_that_ignore_replayed_commands_cause_no_report(
 
 
 @pytest.mark.extended
+async def test_a_member_that_loses_its_log_but_keeps_its_store_causes_no_report(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """COMMIT-11: The member receives the old commands again, and its callback ignores even the rejected ones."""
+    applied: dict[str, int] = {}
+
+    def setup(system: DistributedActorSystem) -> None:
+        def apply(name: str, at: LogPosition) -> None:
+            if at.index > applied.get(str(system.node_id), 0):
+                applied[str(system.node_id)] = at.index
+                raise ValueError("sold out")
+
+        system.set_apply_callback(apply)
+
+    await cluster.start(3, setup, persistence_dir=None)
+    for _ in range(3):
+        leader = await cluster.leader()
+        await cluster.run_on(leader, lambda system: append_all(system, "a"))
+        await asyncio.sleep(0.1)
+        await cluster.restart(min(cluster.systems.keys() - {leader}))
+        await asyncio.sleep(10.3)  # so that each restart falls at another point between two comparisons
+    assert await reported_members(caplog) == []
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "answer",
     [{"code": "invalid", "text": "unknown op"}, ["garbage"], {"after": 0, "last": 1 << 60, "raised": []}],
