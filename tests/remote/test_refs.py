@@ -228,4 +228,4 @@ async def test_a_node_does_not_start_under_another_id_than_its_refs_have(tmp_pat
     async with node(size=1, node_id="owner", persistence_dir=tmp_path):
         pass
     with pytest.raises(UnusableStorageError, match="owner"):
-        await late.serve()
+        await within(late.serve())
