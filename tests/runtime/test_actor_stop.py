@@ -13,7 +13,7 @@ from casty.errors import ActorNotFoundError, AskTimeoutError, NameTakenError
 from casty.system import ActorSystem
 from casty.testing import Probe
 from tests.support import logged, settle
-from tests.support.actors import Noted
+from tests.support.actors import Noted, spawn_child
 
 
 async def test_system_stop_drains_the_mailbox_first(notes: list[str]) -> None:
@@ -190,6 +190,31 @@ async def test_actors_that_stop_each_other_drain_their_mailboxes(
         start.set()
         await asyncio.sleep(0.1)
         assert notes.count("handles last") == notes.count("stops") == count
+    assert logged(caplog) == []
+
+
+async def test_a_child_can_stop_the_actor_that_is_stopping_its_busy_parent(
+    notes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-27] The parent is not waiting for its child yet, but its stop will."""
+    async with ActorSystem() as system:
+        first = await system.spawn(Noted, notes=notes)
+        parent = await system.spawn(Noted, notes=notes)
+        child = await parent.ask(spawn_child(notes))
+
+        async def stop(target: ActorRef[Any], ctx: Context[Any]) -> None:
+            await system.stop(target)
+
+        release = asyncio.Event()
+        await parent.send(release)
+        await first.send(partial(stop, parent))
+        await settle()
+        await child.send(partial(stop, first))
+        await child.send("last")
+        await settle()
+        release.set()
+        await first.terminated()
+    assert "child handles last" in notes
     assert logged(caplog) == []
 
 
