@@ -133,7 +133,7 @@ async def test_members_that_ignore_replayed_commands_cause_no_report(
 async def test_a_member_that_loses_its_log_but_keeps_its_store_causes_no_report(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """COMMIT-11: The member receives the old commands again, and its callback ignores even the rejected ones."""
+    """COMMIT-11: The member receives the old commands again, and ignores even the rejected ones."""
     applied: dict[str, int] = {}
 
     def setup(system: DistributedActorSystem) -> None:
