@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 
@@ -12,6 +13,7 @@ from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
 from casty.replicated.client.transport import OutgoingRequest
+from casty.replicated.leader.timers import Timers
 from casty.replicated.leases.client import LeaseClient
 from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.protocol.requests import FAILED, MESSAGE, OPEN, Response
@@ -137,3 +139,20 @@ def engine_of(system: DistributedActorSystem) -> Engine:
 
 def lease_client_of(system: DistributedActorSystem) -> LeaseClient:
     return parts_of(system).leases
+
+
+def delay_timers(monkeypatch: pytest.MonkeyPatch, draw_seconds: Callable[[], float]) -> None:
+    """Make every leader late for its due timers, as under load. In virtual time, it is otherwise never late."""
+    wake: Callable[[Timers], None] = vars(Timers)["_wake"]
+    sleeping: WeakSet[Timers] = WeakSet()
+
+    def wake_now(timers: Timers) -> None:
+        sleeping.discard(timers)
+        wake(timers)
+
+    def wake_later(timers: Timers) -> None:
+        if timers not in sleeping:
+            sleeping.add(timers)
+            asyncio.get_running_loop().call_later(draw_seconds(), wake_now, timers)
+
+    monkeypatch.setattr(Timers, "_wake", wake_later)

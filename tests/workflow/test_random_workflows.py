@@ -1,6 +1,7 @@
 """Random workflows under crashes and failovers behave like a plain run of the same function.
 
-Random sagas, which messages and deadlines cancel, end fully done or fully undone.
+Random sagas, which messages and deadlines cancel, end fully done or fully undone. Meanwhile, an operator
+pauses them, their workers stop gracefully, and due timers run before or after the workers' requests.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import pytest
 import casty
 from casty.testing import run_with_faults
 from casty.workflow import Flow, JobFailedError, Workflow, WorkflowEndedError
+from tests.replicated.inside import delay_timers
 from tests.support import seeds
 
 ACCOUNTS = ("a", "b", "c", "fees")
@@ -149,6 +151,7 @@ class PlainRun:
 class Book(casty.Job[None]):
     key: str
     item: int
+    is_cancelable: bool
     timeout = 10
 
 
@@ -169,10 +172,11 @@ class RandomSaga(Workflow[str | None, str]):
         random = Random(flow.key)
         to_release: list[Release] = []
         for items in batched(ITEMS, random.randint(1, 3)):
+            is_cancelable = random.random() < 0.8
             results = await flow.jobs(
                 f"book {items}",
-                [Book(flow.key, item) for item in items],
-                cancel_on=str if random.random() < 0.8 else (),
+                [Book(flow.key, item, is_cancelable) for item in items],
+                cancel_on=str if is_cancelable else (),
                 cancel_after=timedelta(seconds=random.random()) if random.random() < 0.3 else None,
                 return_exceptions=True,
             )
@@ -187,30 +191,75 @@ class RandomSaga(Workflow[str | None, str]):
 
 
 class Bookings:
-    """A slow, unreliable service. A booking takes effect at the end of its attempt, and a release at once."""
+    """A slow, unreliable service. A release takes effect at once.
+
+    A booking takes effect after a while, even if its handler has been canceled meanwhile. The service ignores
+    the duplicates of a booking that it has completed, as it would with an idempotency key.
+    """
 
     def __init__(self, random: Random) -> None:
         self.items = defaultdict[str, set[int]](set)
+        self.canceled: set[str] = set()
+        """The keys of the sagas that have accepted a message that cancels them."""
+        self.started_after_cancellation: list[Book] = []
         self._random = random
+        self._completed: set[Book] = set()
+
+    async def run_worker(self, members: list[str], seconds: float) -> None:
+        """Run a worker in a new client for some time, and then stop it without waiting for its attempts."""
+        # An older worker may have taken a job just before its cancellation, but this one cannot have.
+        canceled = self.canceled.copy()
+
+        async def book(job: Book, ctx: casty.JobContext) -> None:
+            if job.is_cancelable and job.key in canceled:
+                self.started_after_cancellation.append(job)
+            await self.book(job, ctx)
+
+        async with casty.connect(members) as client:
+            client.worker(Book, book, concurrency=20, stop_timeout=0)
+            await asyncio.sleep(seconds)
 
     async def book(self, job: Book, ctx: casty.JobContext) -> None:
         if self._random.random() < 0.3:
             raise casty.Retry(0.5)
-        await asyncio.sleep(self._random.random())
-        self.items[job.key].add(job.item)
+        await asyncio.shield(self._complete(job))
         if self._random.random() < 0.1:
             raise ConnectionError("the reply was lost")
+
+    async def _complete(self, job: Book) -> None:
+        await asyncio.sleep(2 * self._random.random())
+        if job not in self._completed:
+            self._completed.add(job)
+            self.items[job.key].add(job.item)
 
     async def release(self, job: Release, ctx: casty.JobContext) -> None:
         self.items[job.key].discard(job.item)
 
 
+async def operate(system: casty.DistributedActorSystem, action: str) -> None:
+    """Pause or resume the sagas, as `casty actors` does, and retry until a leader has confirmed it."""
+    while True:
+        if system.leader_id is not None:
+            with suppress(casty.CastyError):
+                answer = await system.ref("$replicas", node=system.leader_id).ask(
+                    {"op": action, "name": "saga"}
+                )
+                if "paused" in answer:
+                    return
+        await asyncio.sleep(0.1)
+
+
 @pytest.mark.extended
 @seeds(2)
-def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int) -> None:
+def test_random_workflows_have_the_results_and_effects_of_a_plain_run(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     keys: list[str] = []
     audits: set[str] = set()
     bookings = Bookings(Random(seed))
+    members: list[str] = []
+    delays = Random(f"{seed} timers")
+    delay_timers(monkeypatch, lambda: delays.choice([0, 0.3]))
 
     async def audit(job: Audit, ctx: casty.JobContext) -> None:
         audits.add(job.label)
@@ -221,7 +270,9 @@ def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int)
         system.worker(Halve, halve)
         system.worker(Audit, audit)
         RandomSaga.declare(system, "saga")
-        system.worker(Book, bookings.book, concurrency=20)
+        members.append(str(system.listen))
+        if seed % 2:  # The members' workers crash and freeze with them, but leave few jobs waiting.
+            system.worker(Book, bookings.book, concurrency=20, stop_timeout=0)
         system.worker(Release, bookings.release)
 
     async def begin(system: casty.DistributedActorSystem, random: Random) -> None:
@@ -230,14 +281,24 @@ def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int)
         saga = system.ref(f"saga/{key}", RandomSaga)
         await saga.ask(None)
         keys.append(key)
-        await asyncio.sleep(2 * random.random())
+        await bookings.run_worker(members, random.random())
+        is_paused = random.random() < 0.2
+        if is_paused:
+            await operate(system, "pause")
         if random.random() < 0.5:
             with suppress(WorkflowEndedError):
                 await saga.ask("cancel")
-        await asyncio.sleep(1)
+                bookings.canceled.add(key)
+        working = asyncio.create_task(bookings.run_worker(members, 1))
+        if is_paused:
+            await asyncio.sleep(0.5)
+            await operate(system, "resume")
+        await working
 
     async def check(system: casty.DistributedActorSystem) -> None:
         assert keys
+        await operate(system, "resume")
+        system.worker(Book, bookings.book, concurrency=20)
         for key in keys:
             plain = PlainRun(key)
             expected = await RandomWorkflow.run(cast("Flow", plain))
@@ -248,9 +309,10 @@ def test_random_workflows_have_the_results_and_effects_of_a_plain_run(seed: int)
             assert {label for label in audits if label.startswith(f"{key} ")} == plain.audits
 
         endings = {key: await RandomSaga.result_of(system.ref(f"saga/{key}")) for key in keys}
-        await asyncio.sleep(2)  # An attempt that a release had overtaken would end now.
+        await asyncio.sleep(3)  # An attempt that a release had overtaken would end now.
         for key, ending in endings.items():
             assert ending in ("done", "cancelled", "timeout")
             assert bookings.items[key] == (set(ITEMS) if ending == "done" else set())
+        assert bookings.started_after_cancellation == []
 
     run_with_faults(setup, begin, check, seeds=[seed], seconds=8)
