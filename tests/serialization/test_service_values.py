@@ -9,9 +9,10 @@ from dataclasses import dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
 from functools import cached_property
 from pathlib import Path, PurePath
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, NamedTuple, TypedDict, cast
 from uuid import UUID, uuid4
 
+import msgpack
 import pytest
 from pydantic import (
     BaseModel,
@@ -22,12 +23,14 @@ from pydantic import (
     PrivateAttr,
     RootModel,
     SecretStr,
+    StringConstraints,
     TypeAdapter,
     create_model,
     field_validator,
 )
 from pydantic.dataclasses import dataclass as validated
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError, UnknownTypeError
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
@@ -356,6 +359,66 @@ def test_typed_dict_may_have_its_keys_in_any_order(codec: ValueCodec) -> None:
 def test_dict_whose_keys_or_values_would_be_coerced_is_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(SerializationError, match="wrong type"):
         ValueCodec(TypeRegistry()).encode(Chat.model_construct(**fields))
+
+
+class Pair(NamedTuple):
+    left: int
+    right: int
+
+
+class Containers(BaseModel):
+    numbers: set[int] = set()
+    frozen: frozenset[float] = frozenset()
+    pairs: set[tuple[int, str]] = set()
+    groups: set[frozenset[int]] = set()
+    queue: deque[int] = deque()
+    counts: Counter[int] = Counter()
+    totals: defaultdict[str, int] = defaultdict(int)
+    pair: Pair = Pair(0, 0)
+    either: set[int | str] = set()
+    words: set[Annotated[str, StringConstraints(to_lower=True)]] = set()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"numbers": {"1"}},
+        {"numbers": {"1", 1, 2}},
+        {"frozen": frozenset({"1.5"})},
+        {"pairs": {("1", "a"), (2, "b")}},
+        {"groups": {frozenset({"1"}), frozenset({2})}},
+        {"queue": deque([1, "2"])},
+        {"counts": Counter({"1": 1})},
+        {"totals": defaultdict(str, a="1")},
+        {"pair": Pair(1, cast("int", "2"))},
+    ],
+    ids=str,
+)
+def test_a_container_whose_items_would_be_coerced_is_refused_unless_it_is_stored(
+    fields: dict[str, Any],
+) -> None:
+    """Both ends refuse the message. A value that an earlier version has accepted must stay readable."""
+    model = Containers.model_construct(**fields)
+    types = TypeRegistry()
+    types.register(Containers)
+    stored = ValueCodec(types, CodecMode.STATE)
+    messages = ValueCodec(types)
+    assert stored.decode(stored.encode(model)) == model
+    with pytest.raises(SerializationError, match="wrong type"):
+        messages.encode(model)
+    name = next(iter(fields))
+    body = [types.codec_for(Containers).name, {name: msgpack.unpackb(messages.encode(fields[name]))}]
+    with pytest.raises(SerializationError, match="wrong type"):
+        messages.decode(msgpack.packb(msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb(body))))
+
+
+@pytest.mark.parametrize(
+    "fields", [{"frozen": frozenset({1})}, {"either": {1, "1"}}, {"words": {"Tea"}}], ids=str
+)
+def test_a_set_whose_items_keep_their_value_or_their_type_arrives_unchanged(fields: dict[str, Any]) -> None:
+    codec = ValueCodec(TypeRegistry())
+    model = Containers.model_construct(**fields)
+    assert codec.decode(codec.encode(model)) == model
 
 
 class Array:
