@@ -10,6 +10,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import pydantic
+
+from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.serialization import speedups
 from casty.serialization.packing import decoding_cost
@@ -21,13 +24,14 @@ from tests.serialization.inside import compiled_module, using_accelerator
 from tests.serialization.speedups.recipes import (
     FIELDS,
     HOOK_RUNS,
+    MODELS,
     WIRE_NAMES,
     Access,
     Color,
-    Model,
     Recipe,
     Ref,
     Stream,
+    simplest_model,
 )
 
 DECODERS: Final = ("decode", "decode_request", "decode_live", "decode_limited")
@@ -40,21 +44,41 @@ class CountingModule:
 
     def __init__(self) -> None:
         self.accepted = Counter[str]()
+        self.delegated: set[type] = set()
+        """The classes whose instances the accelerator has handed to Python, as one part of a value."""
         self._module = compiled_module()
         self.FIELDS_MAX = self._module.FIELDS_MAX
 
     def __getattr__(self, name: str) -> Callable[..., object]:
-        function = getattr(self._module, name)
+        return partial(self._call, name)
 
-        def call(*arguments: object) -> object:
-            try:
-                result = function(*arguments)
-            except SystemError as error:  # the codec would turn this into an ordinary error
-                raise SystemExit(f"{name} broke the calling convention of the C API") from error
-            self.accepted[name] += result is not NotImplemented
-            return result
+    def encode(
+        self, value: object, plans: object, encode_other: Callable[[Any], object], keys: object
+    ) -> object:
+        def encode_in_python(part: object) -> object:
+            extension = encode_other(part)  # raises if the attempt must start over, with a test-decoding
+            self.delegated.add(type(part))
+            return extension
 
-        return call
+        return self._call("encode", value, plans, encode_in_python, keys)
+
+    def decode(self, data: bytes, plan_named: object, decoders: tuple[Any, ...], make_map: object) -> object:
+        def decode_in_python(body: object) -> object:
+            record = decoders[p.EXT_DATACLASS](body)
+            self.delegated.add(type(record))
+            return record
+
+        watched = list(decoders)
+        watched[p.EXT_DATACLASS] = decode_in_python
+        return self._call("decode", data, plan_named, tuple(watched), make_map)
+
+    def _call(self, name: str, *arguments: object) -> object:
+        try:
+            result = getattr(self._module, name)(*arguments)
+        except SystemError as error:  # the codec would turn this into an ordinary error
+            raise SystemExit(f"{name} broke the calling convention of the C API") from error
+        self.accepted[name] += result is not NotImplemented
+        return result
 
 
 class Side:
@@ -79,7 +103,8 @@ class Side:
             )
         self.filter = TypeFilter(types, relocations, self.codec, self.codec)
         # The accelerator declines the first value of each class. No input should depend on an earlier one.
-        for value in (Color.RED, Access.READ, Ref("node", "actor"), Stream(1), *(cls(a=1) for cls in FIELDS)):
+        records = [*(cls(a=1) for cls in FIELDS), *map(simplest_model, MODELS)]
+        for value in (Color.RED, Access.READ, Ref("node", "actor"), Stream(1), *records):
             with using_accelerator(module), suppress(SerializationError):  # commands refuse some classes
                 self.codec.encode(value)
 
@@ -117,6 +142,10 @@ class Comparison:
             for limit in (100, 1_000_000):
                 assert speedups.value_cost(padded, limit) == decoding_cost(padded, limit), padded
 
+    def decode_once(self, data: bytes) -> object:
+        """Compare only the codec's main decoder. Return the value, or the `SerializationError`."""
+        return self._compare("decode", lambda side: side.codec.decode(data))
+
     def count_hooks(self, data: bytes) -> None:
         """Check that the accelerator runs no hook of a valid value more often than Python does."""
         for name in DECODERS:
@@ -128,6 +157,22 @@ class Comparison:
             HOOK_RUNS.clear()
             self._accelerated.outcome(partial(_decode, name, data))
             assert expected >= HOOK_RUNS, f"{name} ran {HOOK_RUNS} instead of {expected} for {outcome!r:.500}"
+
+    def compare_hook_runs(self, value: object) -> None:
+        """Check that a round trip runs each hook equally often on both paths.
+
+        This holds only if neither path starts over, as Python's decoder does for a key that is not a string.
+        """
+
+        def count_runs(side: Side) -> object:
+            HOOK_RUNS.clear()
+            data = side.codec.encode(value)
+            while_encoding = sorted(HOOK_RUNS.items())
+            HOOK_RUNS.clear()
+            side.codec.decode(data)
+            return while_encoding, sorted(HOOK_RUNS.items())
+
+        self._compare("the runs of hooks", count_runs)
 
     def _compare(self, subject: str, call: Callable[[Side], object]) -> Any:
         expected = self._pure.outcome(call)
@@ -163,8 +208,8 @@ def describe(root: object) -> list[object]:
             description.append(sorted(repr(describe(element)) for element in value))
         elif isinstance(value, Stream):
             pending.append(value.content)
-        elif isinstance(value, Model):
-            pending += [vars(value), value.model_fields_set]
+        elif isinstance(value, pydantic.BaseModel):
+            pending += [vars(value), value.model_fields_set, value.model_extra, value.__pydantic_private__]
         elif type(value) in FIELDS:
             description.append(list(getattr(value, "__dict__", ())))
             pending += [getattr(value, name) for name in FIELDS[type(value)]]

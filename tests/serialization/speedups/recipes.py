@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import InitVar, dataclass, field, fields, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -17,6 +17,7 @@ import msgpack
 import pydantic
 
 from casty.base import _protocol as p
+from casty.serialization.records import EXTRA, UNSET
 
 
 class Color(enum.Enum):
@@ -134,6 +135,82 @@ class PrivateModel(Model):
     _cache: int = 0
 
 
+class PostInitModel(Model):
+    """A model whose hook derives a private attribute from a field."""
+
+    _kind: str = ""
+
+    def model_post_init(self, context: object, /) -> None:
+        HOOK_RUNS["PostInitModel"] += 1
+        self._kind = type(self.a).__name__
+
+
+class FlatModel(pydantic.BaseModel, frozen=True):
+    a: int
+    ratio: float = 0.0
+    tags: set[int] = set()
+
+
+class DefaultsModel(Model):
+    numbers: list[int] = pydantic.Field(default_factory=list)
+    text: str = pydantic.Field(default_factory=lambda: "made")
+    mistyped: int = cast("int", None)
+
+
+class LongDefaultModel(Model):
+    text: str = "x" * p.OPTIONAL_BYTES_MAX
+
+
+class OpenModel(Model, extra="allow"):
+    """A model that keeps extra values."""
+
+
+class ClosedModel(Model, extra="forbid", strict=True):
+    """A model that refuses extra values, and coerces nothing."""
+
+
+class AliasModel(pydantic.BaseModel):
+    a: Any = pydantic.Field(alias="A")
+    b: int = pydantic.Field(default=0, alias="text")  # the alias is the name of another field
+    text: str = pydantic.Field(default="", validation_alias=pydantic.AliasPath("path", 0))
+
+
+class MutatingModel(Model):
+    """A model whose validators change it in place. The receiver must get the values that were sent."""
+
+    numbers: list[int] = []
+
+    @pydantic.field_validator("numbers", mode="before")
+    @classmethod
+    def append_zero(cls, numbers: object) -> object:
+        HOOK_RUNS["MutatingModel.numbers"] += 1
+        if isinstance(numbers, list):
+            numbers.append(0)
+        return numbers
+
+    @pydantic.model_validator(mode="after")
+    def increment(self) -> Self:
+        HOOK_RUNS["MutatingModel"] += 1
+        self.b += 1
+        return self
+
+
+class NestedModel(Model):
+    child: FlatModel | None = None
+    children: list[Model] = []
+
+
+class NestedValidatedModel(Model):
+    """A model that has validators only in the models that it contains."""
+
+    child: MutatingModel | None = None
+    children: list[ValidatedModel] = []
+
+
+class RootList(pydantic.RootModel[list[int]]):
+    """A root model."""
+
+
 class Stream:
     """A class whose converter consumes the value: only the first `read` returns the content."""
 
@@ -168,22 +245,53 @@ def _record_class(width: int) -> Any:
 # The widths lie around the end of msgpack's short maps, and around the accelerator's FIELDS_MAX.
 DATACLASSES: Final[list[Any]] = [Frozen, Mutable, Slots, Child, LongDefaults, Validated, Changing, Migrating]
 DATACLASSES.extend(map(_record_class, (1, 15, 16, 32, 33)))
+MODELS: Final[list[Any]] = [
+    *(Model, ValidatedModel, PrivateModel, PostInitModel, FlatModel, DefaultsModel, LongDefaultModel),
+    *(OpenModel, ClosedModel, AliasModel, MutatingModel, NestedModel, NestedValidatedModel, RootList),
+]
 FIELDS: Final[dict[Any, list[str]]] = {
     **{cls: [each.name for each in fields(cls)] for cls in DATACLASSES},
     Pair: ["a", "b"],
     Derived: ["a"],
-    Model: ["a", "b"],
-    ValidatedModel: ["a", "b"],
-    PrivateModel: ["a", "b"],
 }
-"""The field names of each record class. Only `a` is required."""
-WIRE_NAMES: Final = {cls: f"t:{cls.__name__}" for cls in (*FIELDS, Color, Access, Stream)}
+"""The field names of each record class that is not a model. Only `a` is required."""
+WIRE_NAMES: Final = {cls: f"t:{cls.__name__}" for cls in (*FIELDS, *MODELS, Color, Access, Stream)}
 
 CONSTANTS: Final = (None, True, False, 0, 1, "", "x", 0.0, -0.0, (), ("a", "b"), Frozen(1), [Frozen(2)])
 RARE_VALUES: Final = (
     *(Color.RED, Color.BLUE, Access.READ | Access.WRITE, Ref("node", "actor"), UUID(int=5), 1j, timedelta(1)),
     *(date.max, time(1, 2), Decimal("NaN"), Decimal("-0"), [Model(a=1), *(cls(a=1) for cls in DATACLASSES)]),
 )
+FIELD_VALUES: Final[dict[str, Sequence[object]]] = {
+    "a": (1, 2, 3, True),
+    "b": (0, 1, 2, 3, "1", 1.0, True),
+    "ratio": (0.0, -0.0, 1.5, 1, "1.5"),
+    "tags": (set(), {1}, {1, 2}, {"1"}, [1]),
+    "numbers": ([], [1], [1, 2], [1.0], ["1"], (1,)),
+    "root": ([], [1], [1, 2], ["1"]),
+    "text": ("", "x", "made", b"x"),
+    "mistyped": (None, 1, 2),
+}
+"""Values for the fields of models, by field name: valid ones, and then some that pydantic would coerce."""
+INNER_MODELS: Final[dict[Any, dict[str, Any]]] = {
+    NestedModel: {"child": FlatModel, "children": Model},
+    NestedValidatedModel: {"child": MutatingModel, "children": ValidatedModel},
+}
+FORGED_UNSET: Final[Sequence[object]] = (
+    *(None, 1, "b", b"b", {"b": 1}),
+    *([], ["a"], ["b", "b"], ["new", EXTRA], ["b", 1, None], ["b", ["a"]], [{}]),
+)
+FORGED_EXTRAS: Final[Sequence[object]] = (
+    *(None, 0, "a", [], [["new", 1]]),
+    *({}, {"new": 1}, {"a": 2}, {"b": "1"}, {1: 1}, {b"new": 1}, {"_cache": 1}, {UNSET: ["a"]}, {EXTRA: {}}),
+)
+FORGED_METADATA: Final[Sequence[tuple[str, object]]] = (
+    *((UNSET, names) for names in FORGED_UNSET),
+    *((EXTRA, extras) for extras in FORGED_EXTRAS),
+    (f"{UNSET}?", msgpack.packb(["b"])),
+    (f"{EXTRA}?", msgpack.packb({"new": 1})),
+)
+"""Entries that an attacker might put among a model's fields."""
 UNSENDABLE: Final = (object(), Text(), "\ud800", bytearray(1), memoryview(b"a"), msgpack.ExtType(3, b"\x90"))
 """Values that at least one mode refuses."""
 ZONES: Final = (None, UTC, timezone(timedelta(hours=2)), timezone(timedelta(0), "Z"), ZoneInfo("Europe/Berlin"))
@@ -199,6 +307,8 @@ FORGED_TEXTS: Final = (
     "new",
     "new?",
     "$loose",
+    UNSET,
+    EXTRA,
 )
 TIMESTAMP: Final = msgpack.unpackb(b"\xd6\xff\0\0\0\1")
 """A value of msgpack's own extension type, which the protocol forbids."""
@@ -213,6 +323,11 @@ WRAPPERS: Final[Sequence[Callable[[Any], object]]] = (
     lambda value: [value, ValidatedModel(a=1)],
     Stream,
 )
+
+
+def simplest_model(cls: Any) -> Any:
+    """Return a valid instance of a class in `MODELS`, with only its required field set."""
+    return cls.model_construct([1]) if cls is RootList else cls.model_construct(a=1)
 
 
 class Recipe:
@@ -245,6 +360,34 @@ class Recipe:
         except (TypeError, ValueError, AttributeError, RecursionError):  # such as an unhashable key
             return self._scalar()
 
+    def model(self, cls: Any, new_item: Callable[[], Any]) -> object:
+        """Build a pydantic model without validating it, so that it may be invalid."""
+        values: dict[str, Any] = {}
+        for name, info in cls.model_fields.items():
+            if info.is_required() or self.one_in(2):
+                values[name] = self._model_field(cls, name, new_item)
+        model = cls.model_construct(**values)
+        if cls is OpenModel:
+            for _ in range(self.below(3)):
+                model.model_extra[self.pick(("new", "other", "é", "new?", "b", UNSET))] = new_item()
+        if cls in (PrivateModel, PostInitModel) and self.one_in(4):
+            setattr(model, "_cache" if cls is PrivateModel else "_kind", new_item())
+        if self.one_in(8):
+            model.model_fields_set.clear()
+        if self.one_in(16):  # moves the first field to the end
+            first = next(iter(vars(model)))
+            vars(model)[first] = vars(model).pop(first)
+        return model
+
+    def _model_field(self, cls: Any, name: str, new_item: Callable[[], Any]) -> object:
+        is_untyped = cls.model_fields[name].annotation is Any
+        if self.one_in(2 if is_untyped else 16):
+            return new_item()
+        if name in FIELD_VALUES:
+            return self.pick(FIELD_VALUES[name])
+        inner = self.model(INNER_MODELS[cls][name], new_item)
+        return inner if name == "child" else [inner] * self.below(3)
+
     def _size(self) -> int:
         size = min(self.pick(SIZES), self._size_left)
         self._size_left -= size
@@ -271,7 +414,7 @@ class Recipe:
 
     def _container(self, new_item: Callable[[], Any]) -> object:
         count = range(self.pick((0, 1, 1, 2, 2, 3, 3, 16)))
-        match self.below(12):
+        match self.below(16):
             case 0:
                 return new_item()
             case 1 | 2:
@@ -290,16 +433,22 @@ class Recipe:
                 for _ in range(self.pick((20, 21, 22, 31, 32, 63, 64, 65, 86)) if is_deep else 1):
                     value = wrap(value)
                 return value
+            case 7 | 8 | 9 | 10 | 11:
+                return self._tamper(self.model(self.pick(MODELS), new_item))
             case _:
                 cls = self.pick(list(FIELDS))
                 record = cls(**{name: new_item() for name in FIELDS[cls][:4] if name == "a" or self.one_in(3)})
-                if self.one_in(32):
-                    vars(record)["undeclared"] = 1
-                if self.one_in(32):
-                    vars(record).pop("a", None)
-                if self.one_in(16):
-                    vars(record)["a"] = True  # which hooks and validators reject
-                return record
+                return self._tamper(record)
+
+    def _tamper(self, record: object) -> object:
+        """Sometimes change a record's attributes, bypassing its class."""
+        if self.one_in(32):
+            vars(record)["undeclared"] = 1
+        if self.one_in(32):
+            vars(record).pop("a", None)
+        if self.one_in(16):
+            vars(record)["a"] = True  # which hooks and validators reject
+        return record
 
     def forge(self, data: bytes, depth: int = 0) -> bytes:
         """Change a valid encoding as another version or an attacker might, but keep most lengths right."""
@@ -335,6 +484,8 @@ class Recipe:
         """Return the packed pairs that replace one pair of a map: none, the same, or changed ones."""
         packed_value = self._repack(value, depth)
         pair = self._repack(key, depth) + packed_value
+        if key in (UNSET, EXTRA) and self.one_in(3):
+            return [self._forge_metadata()]
         match self.below(32):
             case 1:
                 return []
@@ -346,8 +497,16 @@ class Recipe:
                 return [pair, msgpack.packb("new") + packed_value]
             case 6:
                 return [pair, msgpack.packb("new?") + msgpack.packb(packed_value)]
+            case 7:
+                return [pair, self._forge_metadata()]
+            case 8:
+                return [self._forge_metadata(), pair]
             case _:
                 return [pair]
+
+    def _forge_metadata(self) -> bytes:
+        key, value = self.pick(FORGED_METADATA)
+        return msgpack.packb(key) + msgpack.packb(value)
 
     def _forge_text(self, text: str) -> bytes:
         data = bytearray((self.pick(FORGED_TEXTS) if self.one_in(3) else text).encode())

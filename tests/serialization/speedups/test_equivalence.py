@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import random
 import sys
 import traceback
 from collections import Counter, deque
@@ -15,28 +16,45 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.serialization.speedups.comparison import DECODERS, Comparison, Target
 from tests.serialization.speedups.recipes import (
+    FORGED_METADATA,
     HOOK_RUNS,
+    MODELS,
     SIZES,
     WIRE_NAMES,
+    AliasModel,
+    ClosedModel,
     Color,
+    DefaultsModel,
     Derived,
+    FlatModel,
     Frozen,
+    LongDefaultModel,
     Migrating,
     Model,
     Mutable,
+    MutatingModel,
+    NestedModel,
+    NestedValidatedModel,
+    OpenModel,
+    PostInitModel,
     PrivateModel,
+    Recipe,
     Ref,
+    RootList,
     Slots,
     Stream,
     Validated,
     ValidatedModel,
+    simplest_model,
 )
 from tests.support import seeds
 
@@ -48,6 +66,19 @@ ORDINARY_VALUES = [
     [Decimal("-1.50"), Decimal("1E-7"), datetime(2026, 1, 2), datetime(2026, 1, 2, 3, 4, 5, 6, UTC)],
     [Frozen(1), Frozen(1, [2], ("a",)), Mutable(1, [Frozen(2)]), Slots(a=1, b=Decimal(2))],
     [Color.RED, UUID(int=5), {1, 2}, Ref("node", "actor")],
+]
+ORDINARY_MODELS = [
+    Model(a=1),
+    FlatModel(a=1, ratio=1.5, tags={1}),
+    DefaultsModel(a=1, numbers=[1], mistyped=2),
+    OpenModel.model_validate({"a": 1, "new": [2]}),
+    ClosedModel(a=1, b=2),
+    AliasModel.model_validate({"A": 1, "text": 2, "path": ["x"]}),
+    ValidatedModel(a=1),
+    MutatingModel(a=1, numbers=[1]),
+    NestedModel(a=1, child=FlatModel(a=2), children=[Model(a=3)]),
+    NestedValidatedModel(a=1, child=MutatingModel(a=2), children=[ValidatedModel(a=3)]),
+    RootList([1]),
 ]
 
 
@@ -74,6 +105,72 @@ def test_accelerator_accepts_ordinary_values(mode: CodecMode) -> None:
         accepted = comparison.module.accepted
         assert (accepted["encode"], accepted["decode"], accepted["class_names"]) == (2, len(DECODERS), 1), value
         assert accepted["decoding_cost"] > 0
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+def test_accelerator_handles_the_fields_of_ordinary_models_itself(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    module = comparison.module
+    for model in ORDINARY_MODELS:
+        module.accepted.clear()
+        module.delegated.clear()
+        data = comparison.encode(model)
+        assert data is not None, model
+        assert module.accepted["encode"] >= 2, model
+        module.accepted.clear()
+        assert comparison.decode_once(data) == model
+        assert module.accepted["decode"] == 1, model
+        assert module.delegated.isdisjoint(MODELS), model
+        comparison.decode(data)
+        comparison.count_hooks(data)
+        comparison.compare_hook_runs(model)
+
+
+def test_declined_model_does_not_take_its_neighbors_off_the_accelerator() -> None:
+    comparison = Comparison(CodecMode.STATE)
+    module = comparison.module
+    module.accepted.clear()
+    module.delegated.clear()
+    assert comparison.encode([Model(a=1), LongDefaultModel(a=1), ClosedModel(a=1)]) is not None
+    assert module.accepted["encode"] == 2
+    assert module.delegated == {LongDefaultModel}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", CodecMode)
+def test_drawn_models_reach_the_accelerator(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    module = comparison.module
+    chance = random.Random(0)
+    handled: set[type] = set()
+    for cls in MODELS * 20:
+        model = Recipe(chance.randbytes(40)).model(cls, lambda: 1)
+        module.delegated.clear()
+        module.accepted.clear()
+        data = comparison.encode(model)
+        if data is not None:
+            comparison.decode_once(data)
+            if module.accepted["encode"] and module.accepted["decode"] and cls not in module.delegated:
+                handled.add(cls)
+            comparison.count_hooks(data)
+    assert handled == set(MODELS) - {PrivateModel, PostInitModel}  # only Python builds these
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", CodecMode)
+def test_both_paths_agree_on_forged_unset_fields_and_extras(mode: CodecMode) -> None:
+    comparison = Comparison(mode)
+    for cls in (Model, OpenModel, ValidatedModel, RootList):
+        data = comparison.encode(simplest_model(cls))
+        assert data is not None
+        name, fields = msgpack.unpackb(msgpack.unpackb(data).data)
+        pairs = list(fields.items())
+        for key, value in FORGED_METADATA:
+            replaced = list((fields | {key: value}).items())
+            for forged in (replaced, [(key, value), *pairs], [*pairs, (key, value)]):
+                header = b"\x92" + msgpack.packb(name) + msgpack.Packer().pack_map_header(len(forged))
+                body = header + b"".join(msgpack.packb(part) for pair in forged for part in pair)
+                comparison.decode(msgpack.packb(msgpack.ExtType(p.EXT_DATACLASS, body)))
 
 
 @pytest.mark.parametrize("mode", CodecMode)
