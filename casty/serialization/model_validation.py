@@ -7,7 +7,7 @@ are compared with those that were sent, because the receiver gets the latter.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Set
 from copy import deepcopy
 from functools import lru_cache
 from operator import is_not
@@ -70,14 +70,27 @@ def is_coerced(sent: Any, checked: Any) -> bool:
         # Validating a TypedDict reorders its keys, and drops unknown ones.
         if all(type(key) is str for key in sent) and sent.keys() >= checked.keys():
             return any(is_coerced(sent[key], value) for key, value in checked.items())
+        if len(checked) < len(sent) and _has_coerced_item(set(sent), set(checked)):
+            return True  # two keys have become one, such as 1 and "1"
         return any(map(is_coerced, sent.items(), checked.items()))
     if issubclass(kind, (list, tuple, deque)):
         # Usually, pydantic has kept every item.
         return any(map(is_not, sent, checked)) and any(map(is_coerced, sent, checked))
-    if issubclass(kind, (set, frozenset)) and (changed := sent - checked):
-        # Items cannot be paired, so a changed one passes if the result has another of the same types.
-        return not set(map(_types_in, checked)).issuperset(map(_types_in, changed))
-    return False
+    return issubclass(kind, (set, frozenset)) and _has_coerced_item(sent, checked)
+
+
+def _has_coerced_item(sent: Set[object], checked: Set[object]) -> bool:
+    """Return whether validation coerced an item of a set.
+
+    The items cannot be paired, so their types are compared. An item may change its value, or merge with another
+    of its type. If it disappears together with its type, it has merged with an item of another type.
+    """
+    if not checked or sent == checked:
+        return False
+    before = set(map(_types_in, sent - checked))
+    after = set(map(_types_in, checked - sent))
+    has_new_type = bool(before) and not after <= before
+    return has_new_type or not before <= set(map(_types_in, checked))
 
 
 def _types_in(item: Any) -> Hashable:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
 from functools import cached_property
 from pathlib import Path, PurePath
-from typing import Annotated, Any, NamedTuple, TypedDict, cast
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict, cast
 from uuid import UUID, uuid4
 
 import msgpack
@@ -375,6 +375,7 @@ class Containers(BaseModel):
     counts: Counter[int] = Counter()
     totals: defaultdict[str, int] = defaultdict(int)
     pair: Pair = Pair(0, 0)
+    selection: set[int | Literal["all"]] = set()
     either: set[int | str] = set()
     words: set[Annotated[str, StringConstraints(to_lower=True)]] = set()
 
@@ -384,6 +385,8 @@ class Containers(BaseModel):
     [
         {"numbers": {"1"}},
         {"numbers": {"1", 1, 2}},
+        {"selection": {"1", "all"}},
+        {"counts": Counter({1: 1, "1": 1})},
         {"frozen": frozenset({"1.5"})},
         {"pairs": {("1", "a"), (2, "b")}},
         {"groups": {frozenset({"1"}), frozenset({2})}},

@@ -86,7 +86,7 @@ class Transaction:
         If a migration exceeds the time or size limit, the message stays queued: a later deploy may fix it.
         """
         self.canceled_jobs = 0
-        """The number of jobs that this transaction has canceled, even if it has rolled that back."""
+        """The number of jobs that this transaction has canceled. Rolled-back cancellations count too."""
         self._causation_id = causation_id
         self._running: list[str] = []
         self._steps: list[Step] = []
