@@ -46,6 +46,8 @@ class _JsonLines:
         self._detail = detail
 
     def lines(self, event: Event) -> Iterator[str]:
+        if isinstance(event, BadBytes) and event.is_tls:
+            return
         found = _object(event)
         if found is not None and (self._detail >= 4 or not isinstance(event, Opened | Closed)):
             yield json_text(found)
@@ -106,7 +108,7 @@ class _HexLines:
     def lines(self, event: Event) -> Iterator[str]:
         if isinstance(event, FrameEvent):
             yield event.frame.encode().hex()
-        elif isinstance(event, BadBytes):
+        elif isinstance(event, BadBytes) and not event.is_tls:
             yield printable(f"# offset {event.offset}: expected {event.expected}; got {event.got}")
 
 

@@ -110,7 +110,7 @@ class TextWriter:
         match event:
             case FrameEvent():
                 yield from self._frame(event)
-            case BadBytes():
+            case BadBytes(is_tls=False):
                 yield from self._bad_bytes(event)
             case Marked(_, node, name, text):
                 summary = " ".join(filter(None, (f"{node}:" if node else "", name, text)))

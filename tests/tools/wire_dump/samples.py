@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -44,3 +46,12 @@ def vote_request(node: str, seq: int, *, term: int) -> bytes:
 def vote(node: str, seq: int) -> bytes:
     """Encode a response that grants a vote in term 1."""
     return built("VOTE_RESPONSE", node, term=1, request_term=1, seq=seq).encode()
+
+
+def client_hello() -> bytes:
+    """Return the first record that a TLS client sends."""
+    outgoing = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="n1")
+    with suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    return outgoing.read()

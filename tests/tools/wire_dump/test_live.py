@@ -18,7 +18,7 @@ from conformance.wire.frame import FrameReader
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import TcpBuilder, frame_events
 from tests.tools.wire_dump.running import Tool
-from tests.tools.wire_dump.samples import answer, heartbeat, hello
+from tests.tools.wire_dump.samples import answer, client_hello, heartbeat, hello
 
 pytestmark = pytest.mark.real_time
 
@@ -184,3 +184,26 @@ def test_a_port_in_use_is_reported(tool: Tool) -> None:
         result = tool("live", f"{taken.getsockname()[1]}=127.0.0.1:1")
     assert result.status == 69
     assert "cannot listen" in result.err
+
+
+@pytest.mark.extended
+async def test_live_reports_a_tls_connection_once(tmp_path: Path, tool: Tool) -> None:
+    """So does a command that reads the trace of that connection."""
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(await reader.read())
+        writer.close()
+
+    trace = tmp_path / "out.jsonl"
+    sent = client_hello()
+    async with await asyncio.start_server(echo, "127.0.0.1", 0) as server:
+        live = Live(server.sockets[0].getsockname()[1], "--trace", str(trace))
+        try:
+            assert await exchange(live.port, sent) == sent
+        finally:
+            out, _ = live.end()
+    assert out == ""
+    assert live.err.count("uses TLS") == 1
+    checked = tool("check", trace)
+    assert checked.err.count("uses TLS") == 1
+    assert checked.status != 0

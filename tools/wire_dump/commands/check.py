@@ -50,7 +50,7 @@ def check(parsed: argparse.Namespace) -> int:
         for event in source.events:
             if isinstance(event, BadBytes):
                 connections_with_gaps.add(event.connection)
-                if not as_json:
+                if not as_json and not event.is_tls:
                     print(*lines.lines(event), sep="\n")
             for violation in checker.feed(event):
                 if as_json:

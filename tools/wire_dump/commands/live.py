@@ -29,6 +29,7 @@ from wire_dump.errors import UsageError
 from wire_dump.output import Writer, writer
 from wire_dump.read.events import Event, FrameEvent, records
 from wire_dump.read.naming import NamingQueue, NodeNames
+from wire_dump.read.tls import TlsReporter
 from wire_dump.read.traces import Clock, Converter
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
@@ -116,6 +117,7 @@ class Tap:
         self._frames = 0
         self._count: int | None = parsed.count
         self._converter = Converter()
+        self._tls = TlsReporter()
         self._naming = NamingQueue(NodeNames())
         self._wanted: Filter | None = parse(parsed.filter) if parsed.filter is not None else None
         self._actors = ActorTracker() if needs_actors(parsed.filter, parsed.output) else None
@@ -190,6 +192,9 @@ class Tap:
             self._trace.append(record)
             if self._capture is not None:
                 self._capture.write(record)
+        if self._tls.is_redundant(event):
+            return
+        self._tls.report(event)
         if isinstance(event, FrameEvent):
             self._frames += 1
             event.number = self._frames

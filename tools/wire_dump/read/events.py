@@ -12,6 +12,8 @@ from conformance.wire.problem import PayloadError
 
 EXCERPT_BYTES = 64
 """The maximum length of the excerpt that a `BadBytes` event keeps for display."""
+TLS_RECORD = "a TLS record"
+"""The value of `BadBytes.got` for encrypted data."""
 
 
 @dataclass(slots=True)
@@ -79,6 +81,11 @@ class BadBytes:
     """False if the event is only informational, as when a connection predates the capture."""
     text: str = ""
     """The offending line, if the input is text. `start` and `end` are then column numbers."""
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether the bytes are encrypted. `TlsReporter` reports those, so the output formats omit them."""
+        return self.got == TLS_RECORD
 
 
 type Event = FrameEvent | BadBytes | Opened | Closed | Marked

@@ -9,8 +9,9 @@ from typing import Final
 from conformance.trace.json_lines import from_line
 from conformance.trace.record import Opened, Raw, Record, Sent
 from conformance.trace.store import Header
-from wire_dump.read.events import EXCERPT_BYTES, BadBytes, Event, FrameEvent
+from wire_dump.read.events import EXCERPT_BYTES, TLS_RECORD, BadBytes, Event, FrameEvent
 from wire_dump.read.input import Input
+from wire_dump.read.tls import starts_with_tls_record
 
 TRACE_LINE_BYTES_MAX: Final = 1 << 26
 """The maximum length of a trace line. A 16 MiB frame takes 32 MiB of hex digits."""
@@ -80,8 +81,9 @@ class Converter:
             case Raw(time, connection, source, target, data, problem):
                 offset = self._advance(connection, source, len(data))
                 excerpt = data[:EXCERPT_BYTES]
+                got = TLS_RECORD if offset == 0 and starts_with_tls_record(data) else problem
                 return BadBytes(
-                    time, connection, source, target, offset, "a frame", problem, excerpt, 0, len(excerpt)
+                    time, connection, source, target, offset, "a frame", got, excerpt, 0, len(excerpt)
                 )
             case Opened(_, connection, _, _, _):
                 self._offsets[connection] = {}

@@ -12,6 +12,7 @@ from wire_dump.read.capture import SkipCounter
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_captures, open_source
+from wire_dump.read.tls import TlsReporter
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_redactions, redacted
@@ -29,8 +30,12 @@ class InputCounter:
         """Whether the input has been read to its end."""
 
     def over(self, events: Iterable[Event]) -> Iterator[Event]:
-        """Yield the events unchanged while counting them."""
+        """Yield the events while counting them. A TLS connection is reported, and counts as one region."""
+        tls = TlsReporter()
         for event in events:
+            if tls.is_redundant(event):
+                continue
+            tls.report(event)
             if isinstance(event, FrameEvent):
                 self.frames += 1
             elif isinstance(event, BadBytes) and event.serious:
