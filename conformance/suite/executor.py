@@ -123,7 +123,10 @@ def schedule(cases: Sequence[Case], level: Level, workers: int) -> list[Case]:
     Long cases normally come first, so that no worker idles at the end of a run. At the level `raft`, short
     cases do, because a new node usually fails one of them, and their failures are the easiest to understand.
     The `model` cases, which take longest, still start at once if that leaves a worker for the others.
+    Otherwise, a single worker runs the cases in order, which is the order in which to fix their failures.
     """
+    if workers == 1 and level is not Level.RAFT:
+        return list(cases)
     ordered = sorted(cases, key=_long_first)
     if level is not Level.RAFT:
         return ordered
