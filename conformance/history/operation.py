@@ -44,6 +44,8 @@ class Operation:
     index: int | None = None
     term: int | None = None
     """With `index`, the position of the operation's log entry, if the response included it."""
+    error: str = ""
+    """Why the operation failed or has an unknown outcome, in the words of a store's adapter."""
 
     def __str__(self) -> str:
         return f"client {self.client}: {self.request} {self.answer}"
@@ -117,7 +119,7 @@ def read_history(path: Path) -> list[Operation]:
 def to_line(operation: Operation) -> str:
     """Encode an operation as one line of a history file."""
     row = {field.name: _plain(getattr(operation, field.name)) for field in fields(Operation)}
-    return json.dumps(row, ensure_ascii=False) + "\n"
+    return json.dumps(row) + "\n"  # in ASCII, because `splitlines` would break an error's text at U+2028
 
 
 def from_line(line: str) -> Operation:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from conformance.history.checker import check
 from conformance.history.operation import Operation
-from conformance.history.page import DRAWN_MAX, page
+from conformance.history.page import DRAWN_MAX, LEFT, OVERVIEW_WIDTH, page
 from conformance.history.timeline import Band, bands, text
 from conformance.trace.record import Marked, Record
 from tests.conformance.pages import Outline
@@ -57,7 +59,7 @@ def test_text_timeline_lists_every_event_and_marks_the_impossible_answer() -> No
 def test_page_is_complete_and_self_contained() -> None:
     html = page(STALE, MARKS, check(STALE, seconds=200), title="C-12 <stale>")
     outline = Outline(html)
-    assert outline.references == []
+    assert outline.references == [f"#{id}" for id in outline.ids] != []
     assert outline.classes.count("impossible") == 2, "it is marked in both the minimized and the full history"
     assert outline.classes.count("head") == 1
     assert outline.classes.count("band") >= 5
@@ -76,3 +78,43 @@ def test_the_page_of_a_long_history_shows_the_part_with_the_wrong_answer() -> No
     history[7].value = "never written"
     drawn = page(history, (), check(history, seconds=60)).partition("operations, around 7.000 s")[2]
     assert drawn.count('class="bar ') == DRAWN_MAX and "bar impossible" in drawn
+
+
+def run_in_which_n2_stops(count: int) -> list[Operation]:
+    """Return `count` writes through two nodes in 100 seconds. From second 40 on, n2 refuses them."""
+    history: list[Operation] = []
+    for number in range(count):
+        called = 100 * number / count
+        client = 1 + number % 2
+        write = Operation(client, "put", "k", number, called, called + 0.001, "ok", node=f"n{client}")
+        if client == 2 and called >= 40:
+            write.outcome = "failed"
+            write.error = "not the <leader>"
+        history.append(write)
+    return history
+
+
+def test_the_overview_shows_which_node_stopped_serving_and_when() -> None:
+    marks = [Marked(40, "n2", "killed", ""), Marked(45, "n2", "start", "")]
+    html = page(run_in_which_n2_stops(1000), marks, remarks=["DICT-2 is broken"])
+    overview = html.partition('class="overview"')[2].partition("</svg>")[0]
+    shapes = re.findall(r'class="(strip \w+|band)" x="([\d.]+)" y="[\d.]+" width="([\d.]+)"', overview)
+    pixels_per_second = OVERVIEW_WIDTH / 100
+    periods = [
+        (style, round((float(x) - LEFT) / pixels_per_second), round(float(width) / pixels_per_second))
+        for style, x, width in shapes
+    ]
+    assert periods == [("strip ok", 0, 100), ("band", 40, 5), ("strip ok", 0, 40), ("strip failed", 40, 60)]
+    words = "\n".join(Outline(html).words)
+    assert "n2 acknowledged 200 of 500 writes; its longest gap lasted from 40.1 s to its last" in words
+    assert "300 requests through n2 gave: not the <leader>" in words
+    assert "DICT-2 is broken" in words
+
+
+@pytest.mark.slow
+def test_every_time_in_the_overview_of_a_long_history_leads_to_its_operations() -> None:
+    html = page(run_in_which_n2_stops(100_000))
+    outline = Outline(html)
+    assert sorted(outline.references) == sorted(f"#{id}" for id in outline.ids)
+    assert "called 50.000 s" in html.partition('id="period-30"')[2].partition("</section>")[0]
+    assert len(html) < 5_000_000
