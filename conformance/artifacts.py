@@ -5,7 +5,7 @@ repro.sh             a script that reruns the case
 wire.jsonl           every frame and event in order, up to 64 MiB (also as wire.pcap, for Wireshark)
 picture.html         a sequence diagram of the last messages between the nodes
 nodes/*/             config.json, argv.txt, stderr.txt and the data directory of each node
-timeline.html        the history of client operations, if the case records one
+timeline.html        the history of client operations, if the case records one (also as history.json)
 """
 
 from __future__ import annotations

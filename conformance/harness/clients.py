@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -128,19 +128,27 @@ async def run_clients(
         await asyncio.wait([clients])
 
 
-def check_history(history: list[Operation], trace: Trace, folder: Path, scale: float) -> Verdict:
-    """Check a history for linearizability, and return the verdict.
+def check_history(history: list[Operation], scale: float) -> Verdict:
+    """Check a history for linearizability, within limits on time and memory, and return the verdict."""
+    return check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
 
-    Unless the history is linearizable, write history.json and timeline.html to `folder` as evidence.
-    """
-    verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
-    if verdict.result is not Result.LINEARIZABLE:
-        # Only a failure needs Jinja, which would slow the start of every worker.
-        from conformance.history.page import page
 
-        write_history(history, folder / "history.json")
-        (folder / "timeline.html").write_text(page(history, trace, verdict), encoding="utf-8")
-    return verdict
+def save_history(
+    history: list[Operation], trace: Trace, folder: Path, verdict: Verdict | None, problems: Sequence[str] = ()
+) -> None:
+    """Write history.json and timeline.html to `folder`. The page also lists `problems`."""
+    # Importing Jinja earlier would slow the start of every worker.
+    from conformance.history.page import page
+
+    write_history(history, folder / "history.json")
+    title = f"History of {folder.name}"
+    html = page(history, trace, verdict, title=title, remarks=[*problems, describe_start(trace)])
+    (folder / "timeline.html").write_text(html, encoding="utf-8", errors="backslashreplace")
+
+
+def describe_start(trace: Trace) -> str:
+    """Say at which clock time the seconds of a trace begin, so that they can be matched with servers' logs."""
+    return f"times are in seconds since {trace.header.began.isoformat(' ', 'milliseconds')}"
 
 
 def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:
@@ -150,9 +158,10 @@ def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, sc
         ExpectationFailed: The history is not linearizable.
         Inconclusive: The check reached its time or memory limit.
     """
-    verdict = check_history(history, trace, folder, scale)
+    verdict = check_history(history, scale)
     if verdict.result is Result.LINEARIZABLE:
         return
+    save_history(history, trace, folder, verdict)
     if verdict.result is Result.INCONCLUSIVE:
         raise Inconclusive(f"the history is {verdict.text}")
     examples = "; ".join(map(str, verdict.operations[:8]))

@@ -82,7 +82,8 @@ class EvidenceReader:
         if not outcome.artifacts or outcome.state is State.PASS:
             return Evidence(notes)
         folder = self._folder / outcome.artifacts
-        logs = sorted(folder.glob("nodes/*/stderr.txt"))
+        # A store's nodes run on until the end of the case, so their last output can be a minute late.
+        logs = [] if case["group"] == "store" else sorted(folder.glob("nodes/*/stderr.txt"))
         evidence = Evidence(
             notes, str(folder), stderr={log.parent.name: stderr_excerpt(log, 12) for log in logs}
         )

@@ -142,7 +142,10 @@ class AdapterClient:
         called, returned, outcome, value = await self._exchange(request_of(op, key, argument), now)
         if op == "get" and outcome == "unknown":
             outcome = "failed"  # a read has no effect
-        return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
+        node = f"n{self.node}"
+        return Operation(
+            self.number, op, key, argument, called, returned, outcome, value, node, error=self.error
+        )
 
     async def manage(self, op: str, node: int | None) -> bool:
         """Send an administrative request, one of `OPTIONAL`, that may refer to the node numbered `node`.

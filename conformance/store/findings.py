@@ -8,6 +8,7 @@ from typing import Final
 from conformance.history.checker import Verdict
 from conformance.history.operation import Operation
 from conformance.history.timeline import bands
+from conformance.strings import counted
 from conformance.trace.record import Record
 
 STEPS_MAX: Final = 8
@@ -36,6 +37,44 @@ def failed_with_effect(history: Sequence[Operation]) -> tuple[Operation, Operati
     """
     failed = {written(each): each for each in history if each.outcome == "failed" and each.op != "get"}
     return next(((failed[seen(each)], each) for each in history if seen(each) in failed), None)
+
+
+def lost_writes(history: Sequence[Operation]) -> list[Operation]:
+    """Return the acknowledged writes that the last read of their key misses, through every node that read it.
+
+    A write that a later one has overwritten counts only if that one is missing too. Some losses go uncounted,
+    because a later write has masked them.
+    """
+    sources = {(each.key, written(each)): each for each in history if each.op != "get"}
+    last_reads: dict[str, dict[str, Operation]] = {}
+    for each in sorted(history, key=lambda each: each.called):
+        if each.outcome == "ok" and (each.op == "get" or seen(each) is not None):  # a `cas` also reads
+            last_reads.setdefault(each.key, {})[each.node] = each
+
+    def misses(read: Operation, write: Operation) -> bool:
+        if seen(read) is None:
+            return True
+        source = sources.get((read.key, seen(read)))
+        return source is not None and source.outcome == "ok" and (source.returned or 0) < write.called
+
+    lost: list[Operation] = []
+    for write in history:
+        if write.outcome == "ok" and written(write) is not None:
+            reads = [
+                read for read in last_reads.get(write.key, {}).values() if read.called > (write.returned or 0)
+            ]
+            if reads and all(misses(read, write) for read in reads):
+                lost.append(write)
+    return lost
+
+
+def describe_loss(lost: Sequence[Operation]) -> str:
+    """Say how many acknowledged writes are lost, on how many keys, and when they were made."""
+    writes = counted(len(lost), "acknowledged write")
+    keys = counted(len({write.key for write in lost}), "key")
+    times = [write.called for write in lost]
+    period = f"between {min(times):.1f} s and {max(times):.1f} s"
+    return f"the last reads miss at least {writes} ({keys}), sent {period}"
 
 
 def described(operation: Operation) -> str:

@@ -44,6 +44,8 @@ ELECTION_SECONDS: Final = 6.0
 """How long a step waits for a leader or a write on a typical machine. The active faults may prevent both."""
 OVERTIME_SECONDS: Final = 180.0
 """How far a run may exceed its duration, on a typical machine, to cover all the required faults."""
+SCHEDULE_FILE: Final = "schedule.txt"
+"""The artifact that lists the rounds that were played, in the format of `--mixed-schedule`."""
 SHRINK_SECONDS: Final = 90.0
 """The total time allowed for shrinking a failing schedule on a typical machine."""
 SINGLE_WRITES: Final = 3
@@ -572,7 +574,7 @@ async def play_mixed(env: CaseEnv) -> None:
     except ExpectationFailed as failure:
         if not played:
             raise
-        (path := env.folder / "schedule.txt").write_text(text_of(played), encoding="utf-8")
+        path = env.folder / SCHEDULE_FILE
         shrunk = played if settings.mixed_schedule else await _shrink(env, played, failure.rules)
         if shrunk != played:
             (path := env.folder / "fewer.txt").write_text(text_of(shrunk), encoding="utf-8")
@@ -590,8 +592,11 @@ async def play_mixed(env: CaseEnv) -> None:
 
 
 async def _play(env: CaseEnv, rounds: Iterable[Round], played: list[Round], seconds: float | None) -> None:
-    async with MixedStore.started(env, has_power_cuts=True, size=env.settings.mixed_nodes) as store:
-        await store.play(rounds, played, seconds=seconds)
+    try:
+        async with MixedStore.started(env, has_power_cuts=True, size=env.settings.mixed_nodes) as store:
+            await store.play(rounds, played, seconds=seconds)
+    finally:
+        (env.folder / SCHEDULE_FILE).write_text(text_of(played), encoding="utf-8")
 
 
 async def _shrink(env: CaseEnv, rounds: list[Round], rules: tuple[str, ...]) -> list[Round]:

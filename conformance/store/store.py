@@ -10,11 +10,12 @@ from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Sequ
 from pathlib import Path
 from typing import Any, Final, Self
 
-from conformance.harness.clients import check_history
+from conformance.harness.clients import check_history, describe_start, save_history
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.process import log_suffix, stderr_excerpt
+from conformance.harness.node.process import log_suffix
 from conformance.history import Operation, Result, Verdict
 from conformance.history.plan import Plan
+from conformance.history.service import describe_service
 from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
 from conformance.store import findings
 from conformance.store.adapter import AdapterClient, AdapterError
@@ -74,6 +75,10 @@ class Store:
         writes hang.
         """
         self.history: list[Operation] = []
+        self._verdict: Verdict | None = None
+        """The result of checking the history, if the case gets that far."""
+        self._problems: list[str] = []
+        """What the final checks have found, other than the verdict, for the timeline."""
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
         self._limiting = asyncio.create_task(limit_logs(self._logs))
@@ -115,12 +120,31 @@ class Store:
             AdapterError: The adapter broke its contract.
         """
         store = cls(env, has_power_cuts=has_power_cuts, size=size)
+        # Drawing blocks the loop. At cleanup, that no longer counts as a stall.
+        env.closing.callback(store._save_history)
         env.closing.push_async_callback(store._close)
-        await store._start_cluster()
-        for node in store.nodes if is_synced and has_power_cuts else ():
-            node.disk.sync_all()
-        yield store
-        await store._check_final_state("DICT-2" if is_synced else "DICT-3")
+        try:
+            await store._start_cluster()
+            for node in store.nodes if is_synced and has_power_cuts else ():
+                node.disk.sync_all()
+            yield store
+            await store._check_final_state("DICT-2" if is_synced else "DICT-3")
+        except (Inconclusive, Unsupported, AdapterError) as error:
+            store._problems.append(f"the case has no verdict: {error}")
+            raise
+        except asyncio.CancelledError:
+            store._problems.append("the case has no verdict: it reached its time limit, or was interrupted")
+            raise
+        finally:
+            env.notes += [*describe_service(store.history), describe_start(env.trace)]
+
+    def _save_history(self) -> None:
+        """Save the history and timeline of every case. The runner deletes them if the case has passed."""
+        missing = [
+            f"the case cannot pass, and is INCONCLUSIVE at best: {reason}"
+            for reason in dict.fromkeys(self.env.untested)
+        ]
+        save_history(self.history, self.env.trace, self.env.folder, self._verdict, self._problems + missing)
 
     async def _close(self) -> None:
         for node in self.nodes:
@@ -374,15 +398,22 @@ class Store:
         keys = sorted({each.key for each in self.history if each.op != "get" and each.outcome != "failed"})
         problems = await self._serve("last", restarts=RESTARTS_MAX, keys=keys)
         env.notes.append(f"{len(self.history):,} operations, {len(writes):,} acknowledged writes under load")
+        self._problems += [f"{serving_rule} is broken: {problem}" for problem in problems]
         for node in self.nodes:
             if node.disk.untracked_sync:
+                env.notes += self._problems
                 raise Unsupported(f"the suite cannot cut the power of {node.name}: {node.disk.untracked_sync}")
         if pair := findings.failed_with_effect(self.history):
+            env.notes += self._problems
             got = f"{findings.described(pair[0])}, but then {findings.described(pair[1])}"
             raise AdapterError("ADAPTER-3", '"unknown" for a write that may take effect', got)
         await self._close()  # the checker blocks the loop, and `limit_logs` with it
-        verdict = check_history(self.history, env.trace, env.folder, env.settings.scale)
+        verdict = check_history(self.history, env.settings.scale)
+        self._verdict = verdict
         if verdict.result is Result.NOT_LINEARIZABLE:
+            if lost := findings.lost_writes(self.history):
+                self._problems.insert(0, findings.describe_loss(lost))
+            env.notes += self._problems  # the wrong answer must not hide these
             raise self._failure(
                 "DICT-1", "a linearizable history", findings.finding(self.history, verdict), verdict
             )
@@ -402,10 +433,6 @@ class Store:
     def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
         failure = ExpectationFailed(expected, got, rules=(rule,), is_safety_violation=rule == "DICT-1")
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
-        for node in self.nodes:
-            self.env.notes += [
-                f"{node.name} said: {line[:300]}" for line in stderr_excerpt(node.log, 3) if line
-            ]
         if rule == "DICT-1" and any(
             isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace
         ):

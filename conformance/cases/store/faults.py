@@ -203,6 +203,6 @@ async def mixed(env: CaseEnv) -> None:
         Snapshots, transfers and membership changes come between them, if the adapter offers these
     expect: a linearizable history, and all nodes serve again after each round
     why: many bugs appear only when a second failure interrupts recovery from the first
-    hint: fix the other cases first; then replay the schedule from the notes and read the nodes' logs
+    hint: fix the other cases first; then replay schedule.txt and read the nodes' logs
     """
     await play_mixed(env)

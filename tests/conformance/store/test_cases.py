@@ -114,8 +114,27 @@ def test_faulty_store_gets_the_expected_verdict_and_explanation(
     assert outcome.state is state and words in text, text
     if rule := RULES.get(fault):
         assert outcome.rules == [rule] or f"breaks {rule} " in outcome.reason, text
-    if state is State.FAIL and fault != "stale-lock":  # That history is linearizable.
-        assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
+    if state in (State.PASS, State.SKIP):
+        assert not [path for path in tmp_path.glob("cases/**/*") if path.is_file()]
+        return
+    saved = {path.name for path in Path(outcome.artifacts).iterdir()}
+    assert {"timeline.html", "history.json"} <= saved
+    assert ("schedule.txt" in saved) == (id == "V-09")
+    assert "times are in seconds since" in text
+    timeline = Path(outcome.artifacts, "timeline.html").read_text(encoding="utf-8")
+    assert ("contradict each other" in timeline) == (outcome.rules == ["DICT-1"])
+
+
+def test_a_wrong_answer_does_not_hide_a_node_that_never_recovers(tmp_path: Path) -> None:
+    """[DICT-1, DICT-2] The report counts the lost writes, and quotes the adapter's errors."""
+    settings = replace(settings_for("no-log", tmp_path), command=(*TOY, "no-log", "stale-lock"), scale=0.2)
+    outcome = run_case(load()["V-09"], replace(settings, mixed_schedule="kill abc"))
+    notes = "\n".join(outcome.notes)
+    assert outcome.rules == ["DICT-1"]
+    assert "the last reads miss at least" in notes
+    assert "DICT-2 is broken: n3 exited with status 1" in notes
+    assert "n3 gave: ConnectionRefusedError" in notes
+    assert "ConnectionRefusedError" in Path(outcome.artifacts, "history.json").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(

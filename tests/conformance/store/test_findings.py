@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from conformance.history import Operation, check
-from conformance.store.findings import finding, steps
+from conformance.store.findings import finding, lost_writes, steps
 from conformance.trace.record import Marked
 
 PUT_A, PUT_B = ("put", "a", None), ("put", "b", None)
@@ -50,3 +50,19 @@ def test_failure_steps_list_operations_and_faults_up_to_the_wrong_answer() -> No
         "n1: get k = nil",
         "-- n2 paused",
     ]
+
+
+@pytest.mark.parametrize(
+    ("rows", "lost"),
+    [
+        ([PUT_A, PUT_B, ("get", None, None)], ["a", "b"]),
+        ([PUT_A, PUT_B, ("put", "c", None), ("get", None, "a")], ["b", "c"]),
+        ([PUT_A, PUT_B, ("get", None, "b")], []),
+        ([PUT_A, ("get", None, None), ("get", None, "a")], []),
+        ([PUT_A, ("get", None, None), ("cas", ("a", "b"), True)], []),
+        ([("get", None, None), PUT_A], []),
+    ],
+    ids=["all", "the last two", "overwritten", "only stale", "seen by a cas", "not read again"],
+)
+def test_a_write_counts_as_lost_if_the_last_read_shows_an_older_value(rows: list[Any], lost: list[str]) -> None:
+    assert [write.argument for write in lost_writes(history_of(rows))] == lost

@@ -114,6 +114,7 @@ def query_name_server() -> None:
 
 
 def node() -> None:
+    assert Path(DATA, "../../..").resolve().name == "nodes", "STORES.md tells adapters to share files there"
     if "name-lookups" in FAULTS:
         query_name_server()
     if "wrapper" in FAULTS:
@@ -170,6 +171,7 @@ def client() -> None:
             answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
         except (OSError, ValueError) as error:
             answer = {"outcome": "failed" if isinstance(error, ConnectionRefusedError) else "unknown"}
+            answer["error"] = type(error).__name__
             is_broken = is_load and "one-connection" in FAULTS
         if is_load and "crash" in FAULTS:
             raise RuntimeError("an uncaught error")
