@@ -30,7 +30,6 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
     semantics.check(source)
     yield root / "casty" / "base" / "_protocol.py", constants.protocol_module(source)
     yield root / "conformance" / "_protocol.py", constants.suite_module(source)
-    yield root / "conformance" / "_rules.py", constants.rules_module(source)
     console = (root / "casty" / "cli" / "console.py").read_text(encoding="utf-8")
     yield root / "conformance" / "console.py", CONSOLE_HEADER + console
     script = root / "tools" / "wire_dump" / "casty.lua"
@@ -50,7 +49,8 @@ def from_suite(root: Path) -> Iterator[tuple[Path, str]]:
     Raises:
         ValueError: A rule has no conformance case and is not listed as untestable.
     """
-    from conformance.suite import reading, traceability  # imports `_rules.py`, which must be up to date
+    # The suite imports generated modules and loads `protocol.toml`, so those must be checked first.
+    from conformance.suite import reading, traceability
 
     if problems := traceability.coverage_problems():
         raise ValueError("\n".join(problems))

@@ -47,6 +47,7 @@ def test_suite_ignores_the_project_in_which_it_is_installed_and_run(tmp_path: Pa
     project = tmp_path / 'l\'été "[1]" = $HOME'
     packages = project / ".venv" / "site-packages"
     shutil.copytree(PACKAGE, packages / "conformance")
+    shutil.copytree(PACKAGE.parent / "spec", packages / "conformance" / "spec")  # as in the wheel
     for module in ("conftest", "argparse", "pytest", "queue", "signal", "struct"):
         (project / f"{module}.py").write_text(f"raise SystemExit('imported {module}.py')\n")
     (project / "pytest.ini").write_text("[pytest]\naddopts = --no-such-option\n")
