@@ -7,7 +7,7 @@ are compared with those that were sent, because the receiver gets the latter.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Set
+from collections.abc import Set
 from copy import deepcopy
 from functools import lru_cache
 from operator import is_not
@@ -63,9 +63,9 @@ def is_coerced(sent: Any, checked: Any) -> bool:
     """Return whether validation coerced any part of a value to a different type, such as "5" to 5."""
     if sent is checked:
         return False
-    kind: type = type(sent)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
-    if kind is not type(checked):
+    if type(sent) is not type(checked):
         return bool(sent != checked)
+    kind: type = type(sent)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
     if issubclass(kind, dict):
         # Validating a TypedDict reorders its keys, and drops unknown ones.
         if all(type(key) is str for key in sent) and sent.keys() >= checked.keys():
@@ -93,11 +93,11 @@ def _has_coerced_item(sent: Set[object], checked: Set[object]) -> bool:
     return has_new_type or not before <= set(map(_types_in, checked))
 
 
-def _types_in(item: Any) -> Hashable:
+def _types_in(item: Any) -> object:
     """Return the type of a set's item, together with the types of the values that it contains."""
-    kind: type = type(item)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
+    kind: type[Any] = type(item)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
     if issubclass(kind, tuple):
-        return kind, tuple(map(_types_in, item))
+        return kind, tuple(map(_types_in, item))  # pyright: ignore[reportUnknownVariableType] (any items)
     if issubclass(kind, frozenset):
-        return kind, frozenset(map(_types_in, item))
+        return kind, frozenset(map(_types_in, item))  # pyright: ignore[reportUnknownVariableType] (any items)
     return kind

@@ -80,7 +80,8 @@ async def test_a_slow_reader_shows_progress_long_before_it_has_read_a_mebibyte(
 ) -> None:
     """PEER-9: A node does not read pings under backpressure, so progress is the peer's only sign of life."""
     tls = ca.issue("a") if uses_tls else None
-    async with client(tls=tls) as a, peer_of(a, tls=tls and unverified_context(tls)) as peer:
+    context = None if tls is None else unverified_context(tls)
+    async with client(tls=tls) as a, peer_of(a, tls=context) as peer:
         peer.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         connection = accepted(a, "peer")
         connection.send(bytes(15 << 20))
