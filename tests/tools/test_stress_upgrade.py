@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ import pytest
 from stress import cli
 from stress.nodes import CheckError
 from stress.transfers.accounts import Statement
-from stress.upgrade import revisions
+from stress.upgrade import messages, revisions
 from stress.upgrade import run as upgrade
 from stress.upgrade.ledger import Ledger
 from stress.upgrade.revisions import RevisionError, Version
@@ -148,3 +149,32 @@ def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.Cap
     with pytest.raises(CheckError, match=r"resent transfer \d+ with its idempotency key"):
         asyncio.run(upgrade.run(tmp_path, planted, ROOT))
     assert capsys.readouterr().out.endswith("upgrade n1\n")
+
+
+@pytest.mark.parametrize(
+    ("handled", "warning_time", "problem"),
+    [
+        ([0, 1], 9.0, None),
+        ([0], 12.0, None),
+        ([0], 9.0, "1 messages from n1 to n2 were lost without a warning"),
+        ([], 12.0, "1 messages from n1 to n2 were lost without a warning"),
+        ([0, 1, 1], 9.0, "1 messages were handled twice"),
+    ],
+)
+def test_a_message_is_handled_once_unless_its_sender_warns(
+    tmp_path: Path, handled: list[int], warning_time: float, problem: str | None
+) -> None:
+    warning = "WARNING the connection with node n2 closed before that node confirmed the last 1 message"
+    files = {
+        "n1.sent": "n1 n2 11.0 0\nn1 n2 11.0 1\n",
+        "n1.settled": "",
+        "n1.log": f"{warning_time} {warning}\n",
+        "n2.sent": "",
+        "n2.settled": "".join(f"n1 n2 11.0 {number}\n" for number in handled),
+        "n2.log": "",
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+
+    with pytest.raises(CheckError, match=problem) if problem else nullcontext():
+        messages.audit(tmp_path, ["n1", "n2"], since=10.0)

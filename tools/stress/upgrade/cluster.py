@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import re
+import time
 from collections.abc import Mapping, Set
 from dataclasses import astuple
 from pathlib import Path
@@ -12,13 +14,14 @@ from typing import Any, Final
 
 from stress.nodes import CheckError, Nodes
 from stress.transfers.accounts import Statement
-from stress.upgrade import access, process
+from stress.upgrade import access, messages, process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
 HOST: Final = "host"
+NODES: Final = (*MEMBERS, HOST)
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
 
 EXPECTED_ACCESS: Final = {
@@ -54,6 +57,8 @@ class Cluster(Processes):
         """All that the members may log about the unique index."""
         self._archive = nodes.folder / "archive"
         self._final_statements: list[Statement] = []
+        self._upgraded_at = math.inf
+        """The Unix time from which all nodes run the new version, and only stop gracefully."""
         # The clients try to reuse the last card's number at any time, so that card must keep it.
         self._cards_to_reissue = itertools.cycle(range(CARDS - 1))
 
@@ -94,6 +99,17 @@ class Cluster(Processes):
         await self._start_member(name, version)
         await self._wait_until_ready(name)
         await self._wait_for_restore(name, {signature})
+
+    async def restart_all(self) -> None:
+        """Restart each node in turn, once all run the new version. No message may now be lost in silence."""
+        self._upgraded_at = time.time()
+        for name in MEMBERS:
+            await self.switch(name, "new")
+        await self.switch_host("new")
+
+    def audit_messages(self) -> str:
+        """After `finish`, check the messages to ordinary actors since `restart_all`, and describe them."""
+        return messages.audit(self._nodes.folder, NODES, self._upgraded_at)
 
     async def send_snapshot(self, leader: str, name: str) -> None:
         """Keep a member down until the others have compacted their logs, so that it needs a snapshot."""
@@ -173,7 +189,15 @@ class Cluster(Processes):
         await self._start(name, version, "member", archive=str(self._archive), **settings)
 
     async def _start_host(self, version: str) -> None:
-        await self._start(HOST, version, "host", node_id=HOST, **self._contact(HOST))
+        await self._start(
+            HOST,
+            version,
+            "host",
+            node_id=HOST,
+            folder=str(self._nodes.folder),
+            nodes=NODES,
+            **self._contact(HOST),
+        )
 
     async def _start_host_and_duplicates(self) -> None:
         """Start the host on the old version, and have the clients try to store duplicates."""
@@ -185,6 +209,8 @@ class Cluster(Processes):
         return {
             "signature": f"{name} ({version})",
             "node_id": name,
+            "folder": str(self._nodes.folder),
+            "nodes": NODES,
             "persistence_dir": str(self._nodes.folder / name),
             **self._contact(name),
         }

@@ -32,6 +32,7 @@ from stress.nodes import EXPECTED, POLL_SECONDS, CheckError, retry, until_answer
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
 from stress.upgrade import access, features
 from stress.upgrade.cards import CARDS, Card, UniqueCard, is_taken
+from stress.upgrade.messages import Messenger
 
 ACCOUNTS: Final = 20
 
@@ -287,17 +288,21 @@ async def run_embedded(directory: str, *, has_features: bool = False, **options:
         await Node(system).serve_commands()
 
 
-async def run_member(**settings: Any) -> None:
-    system, member = create_member(**settings)
-    async with system:
+async def run_member(folder: str, nodes: list[str], **settings: Any) -> None:
+    messenger = Messenger(folder, settings["node_id"], nodes)
+    system, member = create_member(on_dead_letter=messenger.on_dead_letter, **settings)
+    async with messenger.running(system):
         print(system.listen, flush=True)
         await member.serve_commands()
 
 
-async def run_host(**options: Any) -> None:
-    system = DistributedActorSystem("127.0.0.1", 0, member=False, **options)
+async def run_host(folder: str, nodes: list[str], **options: Any) -> None:
+    messenger = Messenger(folder, options["node_id"], nodes)
+    system = DistributedActorSystem(
+        "127.0.0.1", 0, member=False, on_dead_letter=messenger.on_dead_letter, **options
+    )
     features.declare_halls(system)
-    async with system:
+    async with messenger.running(system):
         print(system.listen, flush=True)
         await Process(system).serve_commands()
 

@@ -7,7 +7,7 @@ includes uncommitted changes.
 Clients and job workers of both versions run throughout. Each transfer has an idempotency key and is a
 transaction between two actors that writes to a table, sends a message, starts a timer and enqueues a job.
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
-One leader is killed with SIGKILL.
+One leader is killed with SIGKILL. All nodes also send to each other's ordinary actors throughout.
 
 The members have two indexes and an archive, and a non-member node hosts distributed actors too.
 That host runs each version
@@ -22,6 +22,7 @@ The test fails if, in any phase,
 - a client or worker makes no progress, or a call fails with an error that a restart does not explain;
 - a member or client sees balances that do not match the transfers;
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
+- once all nodes run the new version, a message to an ordinary actor is handled twice or lost in silence;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
@@ -76,6 +77,7 @@ PHASES: Final = (
     Phase("upgrade the leader n2 again", "n3", lambda cluster: cluster.switch("n2", "new")),
     Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new")),
     Phase("upgrade the host again", "n1", lambda cluster: cluster.switch_host("new")),
+    Phase("restart every node on the new version", "n2", Cluster.restart_all),
 )
 
 
@@ -104,6 +106,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
             )
         await cluster.finish()
         print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
+        print(cluster.audit_messages())
         for version in trees:
             print(f"restore the archive with the {version} version", flush=True)
             await cluster.restore_archive(version)
