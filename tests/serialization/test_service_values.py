@@ -395,7 +395,7 @@ class Containers(BaseModel):
         {"totals": defaultdict(str, a="1")},
         {"pair": Pair(1, cast("int", "2"))},
     ],
-    ids=str,
+    ids=lambda fields: next(iter(fields)),  # the repr of a set differs between processes
 )
 def test_a_container_whose_items_would_be_coerced_is_refused_unless_it_is_stored(
     fields: dict[str, Any],
