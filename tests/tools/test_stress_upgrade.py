@@ -152,29 +152,38 @@ def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.Cap
 
 
 @pytest.mark.parametrize(
-    ("handled", "warning_time", "problem"),
+    ("handled", "dead", "warning_times", "problem"),
     [
-        ([0, 1], 9.0, None),
-        ([0], 12.0, None),
-        ([0], 9.0, "1 messages from n1 to n2 were lost without a warning"),
-        ([], 12.0, "1 messages from n1 to n2 were lost without a warning"),
-        ([0, 1, 1], 9.0, "1 messages were handled twice"),
+        ([5, 11, 13, 15], [], [], None),
+        ([5, 11], [13, 15], [], None),
+        ([5, 11], [], [14, 16], None),
+        ([5, 11, 13], [], [], "'n1 n2 15.0 0' was lost, but no warning in n1.log counts it"),
+        ([5, 11, 13], [], [14], "'n1 n2 15.0 0' was lost"),
+        ([5, 11], [], [16], "'n1 n2 13.0 0' was lost"),
+        ([5, 11], [], [16, 17], "'n1 n2 13.0 0' was lost"),
+        ([5, 5, 11, 13, 15], [], [], "'n1 n2 5.0 0' was handled or became a dead letter 2 times"),
+        ([5], [11, 13, 15], [], "n2 handled no message from n1 after the upgrade"),
+        ([11, 13, 15], [5], [], "n2 handled no message from n1 before the upgrade"),
     ],
 )
-def test_a_message_is_handled_once_unless_its_sender_warns(
-    tmp_path: Path, handled: list[int], warning_time: float, problem: str | None
+def test_a_message_is_handled_once_unless_somebody_is_told(
+    tmp_path: Path, handled: list[int], dead: list[int], warning_times: list[int], problem: str | None
 ) -> None:
+    """Messages are identified by the time at which they were sent. The upgrade finishes at the time 10."""
     warning = "WARNING the connection with node n2 closed before that node confirmed the last 1 message"
+    replies = ["n2 n1 5 0", "n2 n1 11 0"]
     files = {
-        "n1.sent": "n1 n2 11.0 0\nn1 n2 11.0 1\n",
-        "n1.settled": "",
-        "n1.log": f"{warning_time} {warning}\n",
-        "n2.sent": "",
-        "n2.settled": "".join(f"n1 n2 11.0 {number}\n" for number in handled),
-        "n2.log": "",
+        "n1.sent": [f"n1 n2 {time} 0" for time in (3, 5, 11, 13, 15)],
+        "n2.handled": [f"n1 n2 {time} 0" for time in handled],
+        "n1.dead": [f"n1 n2 {time} 0" for time in dead],
+        "n1.log": [f"{time} {warning}" for time in warning_times],
+        "n2.sent": replies,
+        "n1.handled": replies,
+        "n2.dead": [],
+        "n2.log": [],
     }
-    for name, text in files.items():
-        (tmp_path / name).write_text(text)
+    for name, lines in files.items():
+        (tmp_path / name).write_text("\n".join(lines))
 
     with pytest.raises(CheckError, match=problem) if problem else nullcontext():
-        messages.audit(tmp_path, ["n1", "n2"], since=10.0)
+        messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)

@@ -1,7 +1,7 @@
 """The upgrade drill's messages to ordinary actors, and the check that none is lost in silence.
 
-Each node writes what it has sent to `NAME.sent`, and what it has handled or seen as a dead letter to
-`NAME.settled`. A message is one line with its sender, its receiver, the time and a number.
+Each node records messages in three files: those that it has sent in `NAME.sent`, those that it has handled in
+`NAME.handled`, and its dead letters in `NAME.dead`. Each line holds the fields of one `Message`.
 """
 
 from __future__ import annotations
@@ -14,22 +14,44 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from casty import Actor, Context, DistributedActorSystem
 from casty.types import DeadLetter
 from stress.nodes import CheckError
 
-PAUSE_SECONDS: Final = 0.03
+type Kind = Literal["sent", "handled", "dead"]
+
+KINDS: Final[tuple[Kind, ...]] = ("sent", "handled", "dead")
+
+INTERVAL_SECONDS: Final = 0.03
 """The time between two messages from one node to another."""
 
 LAST_MESSAGES: Final = 500
-"""The number of messages that a node sends to each other node just before it shuts down."""
+"""The number of messages that a node sends to each connected node just before it shuts down."""
 
 _WARNING: Final = re.compile(
     r"^([\d.]+) WARNING the connection with node (\S+) closed before that node confirmed the last ([\d,]+)",
     re.MULTILINE,
 )
+
+
+class Message(NamedTuple):
+    """A message to an ordinary actor. It is sent and recorded as a line of text."""
+
+    sender: str
+    receiver: str
+    sent_at: float
+    """The Unix time of the call to `send`."""
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.sender} {self.receiver} {self.sent_at} {self.number}"
+
+    @classmethod
+    def parse(cls, line: str) -> Message:
+        sender, receiver, sent_at, number = line.split()
+        return cls(sender, receiver, float(sent_at), int(number))
 
 
 class Sink(Actor[str]):
@@ -39,7 +61,7 @@ class Sink(Actor[str]):
         self._messenger = messenger
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
-        self._messenger.record("settled", msg)
+        self._messenger.record("handled", msg)
 
 
 class Messenger:
@@ -50,15 +72,16 @@ class Messenger:
         self._receivers = [node for node in nodes if node != name]
         self._numbers = itertools.count()
         # The files stay open until the exit, because a dead letter can come at any time.
-        paths = {kind: Path(folder, f"{name}.{kind}") for kind in ("sent", "settled")}
+        paths = {kind: Path(folder, f"{name}.{kind}") for kind in KINDS}
         self._files = {kind: path.open("a", buffering=1, encoding="ascii") for kind, path in paths.items()}
 
-    def record(self, kind: str, message: str) -> None:
-        self._files[kind].write(f"{message}\n")
+    def record(self, kind: Kind, line: str) -> None:
+        """Append a message to one of this node's files."""
+        self._files[kind].write(f"{line}\n")
 
     def on_dead_letter(self, letter: DeadLetter) -> None:
         if letter.address == "sink":
-            self.record("settled", str(letter.message))
+            self.record("dead", str(letter.message))
 
     @asynccontextmanager
     async def running(self, system: DistributedActorSystem) -> AsyncIterator[None]:
@@ -68,50 +91,78 @@ class Messenger:
             async with system:
                 senders = [group.create_task(self._keep_sending(system, each)) for each in self._receivers]
                 yield
-                for receiver in self._receivers:
-                    for _ in range(LAST_MESSAGES if receiver in system.peers else 0):
-                        await self._send(system, receiver)
+                await self._send_last_messages(system)
             for sender in senders:
                 sender.cancel()
 
     async def _keep_sending(self, system: DistributedActorSystem, receiver: str) -> None:
         while True:
             await self._send(system, receiver)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(INTERVAL_SECONDS)
+
+    async def _send_last_messages(self, system: DistributedActorSystem) -> None:
+        for receiver in self._receivers:
+            for _ in range(LAST_MESSAGES):
+                if receiver not in system.peers:
+                    break  # each send would wait for a connection, and delay the shutdown
+                await self._send(system, receiver)
 
     async def _send(self, system: DistributedActorSystem, receiver: str) -> None:
-        message = f"{self._name} {receiver} {time.time():.3f} {next(self._numbers)}"
-        await system.ref("sink", Sink, node=receiver).send(message)
-        self.record("sent", message)
+        line = str(Message(self._name, receiver, time.time(), next(self._numbers)))
+        await system.ref("sink", Sink, node=receiver).send(line)
+        self.record("sent", line)
 
 
-def audit(folder: Path, nodes: Sequence[str], since: float) -> str:
-    """Check the messages sent from the Unix time `since` on, after all nodes have exited, and describe them.
+def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
+    """Check the recorded messages after all nodes have exited, and return a summary.
+
+    The old version may lose messages, so losses count only from the Unix time `upgraded_at` on.
 
     Raises:
-        CheckError: A message was handled twice, or more are missing than their sender has warned of (ACTOR-3).
+        CheckError: A message was duplicated, or lost without a warning (ACTOR-3). Or one node received nothing
+            from another, either before the upgrade or after it.
     """
+    sent, handled, dead = (_read_messages(folder, nodes, kind) for kind in KINDS)
+    outcomes = Counter(handled + dead)
+    for message, count in outcomes.items():
+        if count > 1:
+            raise CheckError(f"the message '{message}' was handled or became a dead letter {count} times")
 
-    def read(kind: str) -> list[str]:
-        lines = [line for node in nodes for line in (folder / f"{node}.{kind}").read_text("ascii").splitlines()]
-        return [line for line in lines if float(line.split()[2]) >= since]
+    deliveries = {(message.sender, message.receiver, message.sent_at >= upgraded_at) for message in handled}
+    for sender, receiver in itertools.permutations(nodes, 2):
+        for period, is_upgraded in (("before", False), ("after", True)):
+            if (sender, receiver, is_upgraded) not in deliveries:
+                raise CheckError(f"{receiver} handled no message from {sender} {period} the upgrade")
 
-    sent = read("sent")
-    settled = Counter(read("settled"))
-    if not sent:
-        raise CheckError("no message was sent to an ordinary actor after the upgrade")
-    if duplicates := [message for message, count in settled.items() if count > 1]:
-        raise CheckError(f"{len(duplicates):,} messages were handled twice, such as {duplicates[0]!r}")
-    missing = Counter(tuple(message.split()[:2]) for message in sent if message not in settled)
-    warned = Counter[tuple[str, ...]]()
+    recent = {message for message in sent if message.sent_at >= upgraded_at}
+    lost = recent - outcomes.keys()
     for sender in nodes:
-        log = (folder / f"{sender}.log").read_text(encoding="utf-8", errors="replace")
-        for logged_at, receiver, count in _WARNING.findall(log):
-            if float(logged_at) >= since:
-                warned[sender, receiver] += int(count.replace(",", ""))
-    for (sender, receiver), count in (missing - warned).items():
-        raise CheckError(f"{count:,} messages from {sender} to {receiver} were lost without a warning")
+        _check_warnings(folder / f"{sender}.log", [message for message in lost if message.sender == sender])
     return (
-        f"of {len(sent):,} messages to ordinary actors since the upgrade, {missing.total():,} were neither "
-        f"handled nor dead letters, and their senders warned of {warned.total():,}"
+        f"of {len(recent):,} messages to ordinary actors since the upgrade, "
+        f"{len(recent.intersection(handled)):,} were handled, {len(recent.intersection(dead)):,} became dead "
+        f"letters, and {len(lost):,} were lost with a warning"
     )
+
+
+def _read_messages(folder: Path, nodes: Sequence[str], kind: Kind) -> list[Message]:
+    texts = [(folder / f"{node}.{kind}").read_text("ascii") for node in nodes]
+    return [Message.parse(line) for text in texts for line in text.splitlines()]
+
+
+def _check_warnings(log: Path, lost: list[Message]) -> None:
+    """Raise CheckError unless the sender's log counts each of its lost messages in a warning.
+
+    A warning covers only the messages that were sent to its node since the previous warning about that node.
+    """
+    unexplained = sorted(lost)
+    for logged_at, receiver, count in _WARNING.findall(log.read_text(encoding="utf-8", errors="replace")):
+        # The log rounds its times to milliseconds.
+        closed_at = float(logged_at) + 0.001
+        earlier = [each for each in unexplained if each.receiver == receiver and each.sent_at <= closed_at]
+        if len(earlier) > int(count.replace(",", "")):
+            unexplained = earlier
+            break
+        unexplained = [each for each in unexplained if each not in earlier]
+    if unexplained:
+        raise CheckError(f"the message '{unexplained[0]}' was lost, but no warning in {log.name} counts it")
