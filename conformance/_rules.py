@@ -14,7 +14,7 @@ _LEADER_PAGE: Final = "casty/docs/internals/leader.md"
 
 
 class Rule(NamedTuple):
-    """A rule that binds an implementation, and its place: ``spec/raft.md#vote-3``."""
+    """A rule of the specification. `place` is its link, such as ``spec/raft.md#vote-3``."""
 
     id: str
     level: str
@@ -27,7 +27,7 @@ class Rule(NamedTuple):
 
 
 def _find_protocol() -> Path:
-    """Return the path of `protocol.toml`, which is inside an installed package and beside a checked-out one."""
+    """Return the path of `protocol.toml`, either in the installed package or in the checkout's `spec`."""
     installed = _PACKAGE / "spec" / "protocol.toml"
     if installed.exists():
         return installed
