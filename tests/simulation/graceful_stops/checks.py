@@ -21,6 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from tests.simulation.graceful_stops.history import Call, History
+from tests.simulation.graceful_stops.plan import NON_MEMBERS
 
 EXPECTED_ERRORS: Final = (
     ActorNotFoundError,
@@ -34,6 +35,7 @@ EXPECTED_ERRORS: Final = (
 )
 UNCONFIRMED_MESSAGES: Final = re.compile(r"closed before that node confirmed the last ([\d,]+) messages? sent")
 UNCONFIRMED_JOBS: Final = "this worker stopped before the cluster confirmed"
+FULL_MAILBOX: Final = "is losing messages: its mailbox is full"
 
 RECONNECT_SECONDS: Final = 2.0
 """How long after a node's restart its peers may still consider it unreachable."""
@@ -118,10 +120,15 @@ def check_replies_arrive(history: History) -> Iterator[str]:
 
 
 def check_quiet_stops_warn_of_nothing(history: History) -> Iterator[str]:
-    """No node logs a warning when a node stops after the traffic has ended."""
+    """No node logs a warning when a node stops after the traffic has ended.
+
+    The last batch of a non-member may still overflow a mailbox, which it would also do without the stop.
+    """
     quiet_stops = [stop for stop in history.stops if stop.is_quiet]
     for stop in quiet_stops:
         for line in history.log:
+            if stop.process in NON_MEMBERS and FULL_MAILBOX in line.text:
+                continue
             if stop.began_at <= line.at <= stop.restarted_at:
                 yield f"a needless warning from {line.node} when {stop.process} stopped: {line.text}"
 
