@@ -146,7 +146,7 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
 
 
 def _read_messages(folder: Path, nodes: Sequence[str], kind: Kind) -> list[Message]:
-    texts = [(folder / f"{node}.{kind}").read_text("ascii") for node in nodes]
+    texts = [(folder / f"{node}.{kind}").read_text(encoding="ascii") for node in nodes]
     return [Message.parse(line) for text in texts for line in text.splitlines()]
 
 
