@@ -416,7 +416,9 @@ def test_a_container_whose_items_would_be_coerced_is_refused_unless_it_is_stored
 
 
 @pytest.mark.parametrize(
-    "fields", [{"frozen": frozenset({1})}, {"either": {1, "1"}}, {"words": {"Tea"}}], ids=str
+    "fields",
+    [{"frozen": frozenset({1})}, {"either": {1, "1"}}, {"words": {"Tea"}}],
+    ids=lambda fields: next(iter(fields)),
 )
 def test_a_set_whose_items_keep_their_value_or_their_type_arrives_unchanged(fields: dict[str, Any]) -> None:
     codec = ValueCodec(TypeRegistry())
