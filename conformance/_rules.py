@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 _PACKAGE: Final = Path(__file__).resolve().parent
 _LEADER_PAGE: Final = "casty/docs/internals/leader.md"
-"""The path of the page "leader", which is the only page with rules outside `spec`."""
+"""Where the rules with `page = "leader"` in `protocol.toml` are published. All other pages are in `spec`."""
 
 
 class Rule(NamedTuple):

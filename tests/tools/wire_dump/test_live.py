@@ -188,7 +188,7 @@ def test_a_port_in_use_is_reported(tool: Tool) -> None:
 
 @pytest.mark.extended
 async def test_live_reports_a_tls_connection_once(tmp_path: Path, tool: Tool) -> None:
-    """So does a command that reads the trace of that connection."""
+    """`live` names a TLS connection once, and so does a command that later reads its recorded trace."""
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(await reader.read())

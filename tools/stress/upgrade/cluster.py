@@ -101,7 +101,10 @@ class Cluster(Processes):
         await self._wait_for_restore(name, {signature})
 
     async def restart_all(self) -> None:
-        """Restart each node in turn, once all run the new version. No message may now be lost in silence."""
+        """Restart each node gracefully, one at a time. Call this once all nodes run the new version.
+
+        From this call on, `audit_messages` fails if a message is lost without a dead letter or a warning.
+        """
         self._upgraded_at = time.time()
         for name in MEMBERS:
             await self.switch(name, "new")
