@@ -157,13 +157,13 @@ def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.Cap
         ([5, 11, 13, 15], [], [], None),
         ([5, 11], [13, 15], [], None),
         ([5, 11], [], [14, 16], None),
-        ([5, 11, 13], [], [], "'n1 n2 15.0 0' was lost, but no warning in n1.log counts it"),
-        ([5, 11, 13], [], [14], "'n1 n2 15.0 0' was lost"),
-        ([5, 11], [], [16], "'n1 n2 13.0 0' was lost"),
-        ([5, 11], [], [16, 17], "'n1 n2 13.0 0' was lost"),
-        ([5, 5, 11, 13, 15], [], [], "'n1 n2 5.0 0' was handled or became a dead letter 2 times"),
-        ([5], [11, 13, 15], [], "n2 handled no message from n1 after the upgrade"),
-        ([11, 13, 15], [5], [], "n2 handled no message from n1 before the upgrade"),
+        ([5, 11, 15], [], [16], None),
+        ([5, 11, 13], [], [], "n1 sent to n2 at the time 15.0, was lost, but no warning in n1.log covers it"),
+        ([5, 11, 13], [], [14], "15.0, was lost"),
+        ([5, 11], [], [16], "13.0, was lost"),
+        ([5, 11], [], [16, 17], "13.0, was lost"),
+        ([5, 13, 15], [], [16], "11.0, was lost"),
+        ([5, 5, 11, 13, 15], [], [], "5.0, was handled or became a dead letter 2 times"),
     ],
 )
 def test_a_message_is_handled_once_unless_somebody_is_told(
@@ -171,19 +171,25 @@ def test_a_message_is_handled_once_unless_somebody_is_told(
 ) -> None:
     """Messages are identified by the time at which they were sent. The upgrade finishes at the time 10."""
     warning = "WARNING the connection with node n2 closed before that node confirmed the last 1 message"
-    replies = ["n2 n1 5 0", "n2 n1 11 0"]
     files = {
         "n1.sent": [f"n1 n2 {time} 0" for time in (3, 5, 11, 13, 15)],
         "n2.handled": [f"n1 n2 {time} 0" for time in handled],
         "n1.dead": [f"n1 n2 {time} 0" for time in dead],
         "n1.log": [f"{time} {warning}" for time in warning_times],
-        "n2.sent": replies,
-        "n1.handled": replies,
+        "n1.handled": [],
+        "n2.sent": [],
         "n2.dead": [],
         "n2.log": [],
     }
     for name, lines in files.items():
-        (tmp_path / name).write_text("\n".join(lines))
+        (tmp_path / name).write_text("".join(f"{line}\n" for line in lines))
 
     with pytest.raises(CheckError, match=problem) if problem else nullcontext():
         messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
+
+
+def test_only_recent_messages_count_as_deliveries(tmp_path: Path) -> None:
+    (tmp_path / "n1.handled").write_text("n2 n1 11 0\n")
+    (tmp_path / "n2.handled").write_text("n1 n2 9 0\nn1 n2 1")
+
+    assert messages.list_missing_deliveries(tmp_path, ["n1", "n2"], since=10.0) == ["n1 to n2"]

@@ -130,6 +130,7 @@ class Cluster(Processes):
 
     async def check(self, leader: str) -> None:
         """Check progress and idempotency keys under this leader, and audit all transfers so far."""
+        began = time.time()
         # A busy machine can cause an election. The checks count only if the intended member still leads.
         async for _ in self._polls(lambda: f"{leader} does not keep the leadership"):
             await self._call(leader, "lead")
@@ -144,6 +145,7 @@ class Cluster(Processes):
         await self._check_features(MEMBERS)
         await self._check_archive(leader, segment_count)
         await self._check_certificates(leader)
+        await self._wait_for_messages(began)
 
     async def finish(self) -> None:
         """Stop the traffic, audit the last transfers, and shut down every process."""
@@ -252,6 +254,14 @@ class Cluster(Processes):
             self.ledger.read()
             stalled[:] = [file for file in stalled if self.ledger.completed[file] < before[file] + PROGRESS]
             if not stalled:
+                return
+
+    async def _wait_for_messages(self, since: float) -> None:
+        """Wait until every node has handled a message that each other node sent after the Unix time `since`."""
+        missing: list[str] = []
+        async for _ in self._polls(lambda: f"no message reaches an ordinary actor from {', '.join(missing)}"):
+            missing[:] = messages.list_missing_deliveries(self._nodes.folder, NODES, since)
+            if not missing:
                 return
 
     async def _check_archive(self, leader: str, segment_count: int) -> None:

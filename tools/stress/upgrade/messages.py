@@ -28,7 +28,7 @@ INTERVAL_SECONDS: Final = 0.03
 """The time between two messages from one node to another."""
 
 LAST_MESSAGES: Final = 500
-"""The number of messages that a node sends to each connected node just before it shuts down."""
+"""The number of messages that a node sends to each connected node when its ordinary actors stop."""
 
 _WARNING: Final = re.compile(
     r"^([\d.]+) WARNING the connection with node (\S+) closed before that node confirmed the last ([\d,]+)",
@@ -48,6 +48,10 @@ class Message(NamedTuple):
     def __str__(self) -> str:
         return f"{self.sender} {self.receiver} {self.sent_at} {self.number}"
 
+    def describe(self) -> str:
+        """Identify the message in an error."""
+        return f"message {self.number}, which {self.sender} sent to {self.receiver} at the time {self.sent_at},"
+
     @classmethod
     def parse(cls, line: str) -> Message:
         sender, receiver, sent_at, number = line.split()
@@ -55,13 +59,18 @@ class Message(NamedTuple):
 
 
 class Sink(Actor[str]):
-    """An ordinary actor that records the messages that it handles."""
+    """An ordinary actor that records the messages that it handles, and sends a burst when it stops."""
 
-    def __init__(self, messenger: Messenger) -> None:
+    def __init__(self, messenger: Messenger, system: DistributedActorSystem) -> None:
         self._messenger = messenger
+        self._system = system
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         self._messenger.record("handled", msg)
+
+    async def on_stop(self) -> None:
+        # Earlier steps of the shutdown exchange pings with the peers, which would flush an earlier burst.
+        await self._messenger.send_last_messages(self._system)
 
 
 class Messenger:
@@ -86,31 +95,41 @@ class Messenger:
     @asynccontextmanager
     async def running(self, system: DistributedActorSystem) -> AsyncIterator[None]:
         """Run `system` during the block, and keep sending until its shutdown has finished."""
-        await system.spawn(Sink, self, name="sink")
+        await system.spawn(Sink, self, system, name="sink")
         async with asyncio.TaskGroup() as group:
             async with system:
                 senders = [group.create_task(self._keep_sending(system, each)) for each in self._receivers]
                 yield
-                await self._send_last_messages(system)
             for sender in senders:
                 sender.cancel()
 
-    async def _keep_sending(self, system: DistributedActorSystem, receiver: str) -> None:
-        while True:
-            await self._send(system, receiver)
-            await asyncio.sleep(INTERVAL_SECONDS)
-
-    async def _send_last_messages(self, system: DistributedActorSystem) -> None:
+    async def send_last_messages(self, system: DistributedActorSystem) -> None:
+        """Send `LAST_MESSAGES` messages to each connected node."""
         for receiver in self._receivers:
             for _ in range(LAST_MESSAGES):
                 if receiver not in system.peers:
                     break  # each send would wait for a connection, and delay the shutdown
                 await self._send(system, receiver)
 
+    async def _keep_sending(self, system: DistributedActorSystem, receiver: str) -> None:
+        while True:
+            await self._send(system, receiver)
+            await asyncio.sleep(INTERVAL_SECONDS)
+
     async def _send(self, system: DistributedActorSystem, receiver: str) -> None:
         line = str(Message(self._name, receiver, time.time(), next(self._numbers)))
         await system.ref("sink", Sink, node=receiver).send(line)
         self.record("sent", line)
+
+
+def list_missing_deliveries(folder: Path, nodes: Sequence[str], since: float) -> list[str]:
+    """List the directions, such as "n1 to n2", with no handled message sent since the Unix time `since`."""
+    handled = _read_messages(folder, nodes, "handled")
+    deliveries = {(message.sender, message.receiver) for message in handled if message.sent_at >= since}
+    directions = itertools.permutations(nodes, 2)
+    return [
+        f"{sender} to {receiver}" for sender, receiver in directions if (sender, receiver) not in deliveries
+    ]
 
 
 def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
@@ -119,25 +138,21 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
     The old version may lose messages, so losses count only from the Unix time `upgraded_at` on.
 
     Raises:
-        CheckError: A message was duplicated, or lost without a warning (ACTOR-3). Or one node received nothing
-            from another, either before the upgrade or after it.
+        CheckError: A message was duplicated, or lost without a warning (ACTOR-3).
     """
     sent, handled, dead = (_read_messages(folder, nodes, kind) for kind in KINDS)
     outcomes = Counter(handled + dead)
     for message, count in outcomes.items():
         if count > 1:
-            raise CheckError(f"the message '{message}' was handled or became a dead letter {count} times")
-
-    deliveries = {(message.sender, message.receiver, message.sent_at >= upgraded_at) for message in handled}
-    for sender, receiver in itertools.permutations(nodes, 2):
-        for period, is_upgraded in (("before", False), ("after", True)):
-            if (sender, receiver, is_upgraded) not in deliveries:
-                raise CheckError(f"{receiver} handled no message from {sender} {period} the upgrade")
+            raise CheckError(f"{message.describe()} was handled or became a dead letter {count} times")
 
     recent = {message for message in sent if message.sent_at >= upgraded_at}
     lost = recent - outcomes.keys()
+    # A message that became a dead letter may never have reached a connection, so no warning need count it.
+    transmitted = sorted(recent.difference(dead))
     for sender in nodes:
-        _check_warnings(folder / f"{sender}.log", [message for message in lost if message.sender == sender])
+        own_messages = [message for message in transmitted if message.sender == sender]
+        _check_warnings(folder / f"{sender}.log", own_messages, lost)
     return (
         f"of {len(recent):,} messages to ordinary actors since the upgrade, "
         f"{len(recent.intersection(handled)):,} were handled, {len(recent.intersection(dead)):,} became dead "
@@ -147,22 +162,25 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
 
 def _read_messages(folder: Path, nodes: Sequence[str], kind: Kind) -> list[Message]:
     texts = [(folder / f"{node}.{kind}").read_text(encoding="ascii") for node in nodes]
-    return [Message.parse(line) for text in texts for line in text.splitlines()]
+    # A running node may be in the middle of its last line.
+    lines = [line for text in texts for line in text.split("\n")[:-1]]
+    return [Message.parse(line) for line in lines]
 
 
-def _check_warnings(log: Path, lost: list[Message]) -> None:
-    """Raise CheckError unless the sender's log counts each of its lost messages in a warning.
+def _check_warnings(log: Path, sent: list[Message], lost: set[Message]) -> None:
+    """Raise CheckError unless a warning in a sender's log covers each of its lost messages.
 
-    A warning covers only the messages that were sent to its node since the previous warning about that node.
+    `sent` holds the sender's messages, in the order in which it sent them to each node. A warning that counts
+    N messages covers only the last N that were sent to its node before the connection closed.
     """
-    unexplained = sorted(lost)
-    for logged_at, receiver, count in _WARNING.findall(log.read_text(encoding="utf-8", errors="replace")):
+    unexplained = lost.intersection(sent)
+    for logged_at, receiver, number in _WARNING.findall(log.read_text(encoding="utf-8", errors="replace")):
+        count = int(number.replace(",", ""))
         # The log rounds its times to milliseconds.
         closed_at = float(logged_at) + 0.001
-        earlier = [each for each in unexplained if each.receiver == receiver and each.sent_at <= closed_at]
-        if len(earlier) > int(count.replace(",", "")):
-            unexplained = earlier
-            break
-        unexplained = [each for each in unexplained if each not in earlier]
+        earlier = [each for each in sent if each.receiver == receiver and each.sent_at <= closed_at]
+        # The newest message may have waited for the next connection, in which case the count omits it.
+        recent_losses = [each for each in earlier[-(count + 1) :] if each in lost]
+        unexplained.difference_update(recent_losses[-count:])
     if unexplained:
-        raise CheckError(f"the message '{unexplained[0]}' was lost, but no warning in {log.name} counts it")
+        raise CheckError(f"{min(unexplained).describe()} was lost, but no warning in {log.name} covers it")

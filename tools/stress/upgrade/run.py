@@ -22,7 +22,8 @@ The test fails if, in any phase,
 - a client or worker makes no progress, or a call fails with an error that a restart does not explain;
 - a member or client sees balances that do not match the transfers;
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
-- once all nodes run the new version, a message to an ordinary actor is handled twice or lost in silence;
+- an ordinary actor receives nothing from another node, or handles a message twice;
+- once all nodes run the new version, a message to an ordinary actor is lost in silence;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
@@ -31,7 +32,7 @@ The test fails if, in any phase,
 - a member accepts a revoked certificate, or lets a limited one do more or less than it lists;
 - a process imports any module of Casty from the wrong tree.
 
-A run takes about five minutes.
+A run takes five to ten minutes.
 """
 
 from __future__ import annotations
