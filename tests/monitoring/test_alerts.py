@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,7 @@ from casty import TLS
 from casty.cli.arguments import parse
 from casty.cli.main import main
 from casty.monitoring.alerts import command_line, connection_options
+from casty.node.address import Address
 from tests.cli import test_jobs as shop
 from tests.cli.events import casty
 from tests.cluster.harness import cluster
@@ -34,6 +36,12 @@ def test_untrusted_text_reaches_the_command_unchanged(text: str) -> None:
     assert (arguments.actor, arguments.cluster, arguments.seeds) == (text, text, "[::1]:8001")
 
 
+async def get_alerts_with_commands(port: Address) -> list[dict[str, Any]]:
+    """Return the alerts that suggest commands. Others, such as one for a slow write, depend on the load."""
+    _, body = await get(port, "/cluster")
+    return [alert for alert in json.loads(body)["alerts"] if alert["commands"]]
+
+
 @pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.processes
@@ -48,11 +56,13 @@ async def test_the_commands_on_the_page_reach_a_named_cluster_over_tls(tmp_path:
         port = await system.serve_http(0)
         await wait_for_text(port, "/cluster", "1 failed job")
         await casty(system, "casty actors pause order")
-        pause, jobs = json.loads((await get(port, "/cluster"))[1])["alerts"]
+        alerts = await get_alerts_with_commands(port)
+        assert len(alerts) == 2, alerts
+        pause, jobs = alerts
         assert jobs["view"] is None, "the link would lead nowhere, because browsing is off"
 
         commands = " && ".join(pause["commands"] + jobs["commands"])
         script = f'casty() {{ "$0" -m casty "$@"; }}; {commands}'
         output = await asyncio.to_thread(subprocess.check_output, ["bash", "-c", script, sys.executable])
         assert b"Mail(to='ann')" in output
-        assert json.loads((await get(port, "/cluster"))[1])["alerts"] == [jobs]
+        assert await get_alerts_with_commands(port) == [jobs]
