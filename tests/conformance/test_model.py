@@ -341,3 +341,25 @@ def test_node_is_not_blamed_for_writes_that_the_suite_undid(
         settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
         outcome = run_case(load()["Z-04"], settings)
         assert (outcome.state, outcome.rules, outcome.invariants) == (State.FAIL, ["PREVOTE-2"], []), outcome
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.needs("strace")
+def test_no_power_cut_interrupts_a_snapshot_that_makes_the_node_the_only_voter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[PERSIST-7] Such a snapshot is never ahead of a real log, so a node may take that state for damage."""
+
+    def pick_late_cut(choices: Choices, name: str, *options: object) -> object:
+        """Cut the power before the last sync, when the snapshot is stored but the log does not mention it."""
+        return options[-1] if name == "cut" else pick(choices, name, *options)
+
+    pick = Choices.pick
+    monkeypatch.setattr(Choices, "pick", pick_late_cut)
+    steps = (Step("ask_non_leader", 776323875), Step("power_cut_during_snapshot", 3424753799))
+    plan = Plan(seed=2876937119, peers=3, batches=4, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps)
+    command = sys.executable, "-m", "casty", "node"
+    settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
+    outcome = run_case(load()["Z-04"], settings)
+    assert outcome.state is State.PASS, outcome
