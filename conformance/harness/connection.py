@@ -235,6 +235,7 @@ class Connection:
         self.closed_how = ""
         self._reader = reader
         self._writer = writer
+        self._is_half_closed = False
         self._trace = trace
         self.timeout = timeout
         self.number = trace.next_connection()
@@ -348,6 +349,7 @@ class Connection:
 
     def finish(self) -> None:
         """Half-close the connection: send a FIN, but keep reading."""
+        self._is_half_closed = True
         with contextlib.suppress(OSError, RuntimeError):
             self._writer.write_eof()
 
@@ -367,7 +369,8 @@ class Connection:
             await self._writer.wait_closed()
 
     def _write(self, data: bytes) -> None:
-        if not self._writer.transport.is_closing():
+        # The answer to a ping can follow `finish`. Writing it would raise, and stop the task that reads.
+        if not self._is_half_closed and not self._writer.transport.is_closing():
             self._writer.write(data)
 
     async def _read(self) -> None:
