@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 _PACKAGE: Final = Path(__file__).resolve().parent
 _LEADER_PAGE: Final = "casty/docs/internals/leader.md"
-"""Where the rules with `page = "leader"` in `protocol.toml` are published. All other pages are in `spec`."""
+"""The page of the manual that holds the rules marked `page = "leader"` in `spec/protocol.toml`."""
 
 
 class Rule(NamedTuple):

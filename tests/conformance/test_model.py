@@ -349,10 +349,14 @@ def test_node_is_not_blamed_for_writes_that_the_suite_undid(
 def test_no_power_cut_interrupts_a_snapshot_that_makes_the_node_the_only_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[PERSIST-7] Such a snapshot is never ahead of a real log, so a node may take that state for damage."""
+    """[PERSIST-7] The suite does not cut the power during a snapshot that makes the node the only voter.
+
+    A real cluster commits nothing without its only voter. If that node restarts with a snapshot that is ahead
+    of its log, it may therefore treat the log as damaged, and refuse to start.
+    """
 
     def pick_late_cut(choices: Choices, name: str, *options: object) -> object:
-        """Cut the power before the last sync, when the snapshot is stored but the log does not mention it."""
+        """Replace `Choices.pick`, so that the power fails after the snapshot's sync but before the log's."""
         return options[-1] if name == "cut" else pick(choices, name, *options)
 
     pick = Choices.pick

@@ -37,7 +37,10 @@ def test_untrusted_text_reaches_the_command_unchanged(text: str) -> None:
 
 
 async def get_alerts_with_commands(port: Address) -> list[dict[str, Any]]:
-    """Return the alerts that suggest commands. Others, such as one for a slow write, depend on the load."""
+    """Fetch the cluster's alerts from a node's HTTP port, and return those that suggest shell commands.
+
+    A busy machine can cause further alerts without commands, such as one about a slow disk.
+    """
     _, body = await get(port, "/cluster")
     return [alert for alert in json.loads(body)["alerts"] if alert["commands"]]
 

@@ -257,7 +257,10 @@ class Cluster(Processes):
                 return
 
     async def _wait_for_messages(self, since: float) -> None:
-        """Wait until every node has handled a message that each other node sent after the Unix time `since`."""
+        """Wait until every node's ordinary actor has handled a message from each of the other nodes.
+
+        Only messages that were sent at or after the Unix time `since` count.
+        """
         missing: list[str] = []
         async for _ in self._polls(lambda: f"no message reaches an ordinary actor from {', '.join(missing)}"):
             missing[:] = messages.list_missing_deliveries(self._nodes.folder, NODES, since)

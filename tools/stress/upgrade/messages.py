@@ -49,7 +49,7 @@ class Message(NamedTuple):
         return f"{self.sender} {self.receiver} {self.sent_at} {self.number}"
 
     def describe(self) -> str:
-        """Identify the message in an error."""
+        """Return this message's number, sender, receiver and time, as the subject of an error's sentence."""
         return f"message {self.number}, which {self.sender} sent to {self.receiver} at the time {self.sent_at},"
 
     @classmethod
@@ -123,7 +123,10 @@ class Messenger:
 
 
 def list_missing_deliveries(folder: Path, nodes: Sequence[str], since: float) -> list[str]:
-    """List the directions, such as "n1 to n2", with no handled message sent since the Unix time `since`."""
+    """List the pairs of nodes, such as "n1 to n2", whose receiver has handled no message from the sender.
+
+    Only messages that were sent at or after the Unix time `since` count.
+    """
     handled = _read_messages(folder, nodes, "handled")
     deliveries = {(message.sender, message.receiver) for message in handled if message.sent_at >= since}
     directions = itertools.permutations(nodes, 2)
