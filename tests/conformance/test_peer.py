@@ -58,6 +58,24 @@ async def test_responses_that_arrive_before_a_pong_can_still_be_received() -> No
 
 
 @pytest.mark.real_time
+async def test_the_suite_sees_a_node_close_a_half_closed_connection_after_a_ping() -> None:
+    """A node may send a ping before it reads the suite's FIN, and the suite can no longer answer that ping."""
+    suite = Peer("n2", size=3, trace=Trace(), rng=Random(1), timeout=20)
+    node = Peer("n1", size=3, trace=Trace(), rng=Random(2), timeout=20)
+    try:
+        connection = await suite.dial(await node.listen(), "n1", lane="actor")
+        accepted = node.connections[0]
+        connection.finish()
+        accepted.send(message("PING", "n1", id=1, pong=False))
+        accepted.finish()
+
+        assert await connection.expect_closed() == "fin"
+    finally:
+        await suite.close()
+        await node.close()
+
+
+@pytest.mark.real_time
 @pytest.mark.parametrize("kind", ["peer", "relay"])
 @pytest.mark.parametrize("iterations", range(6))
 async def test_closing_a_listener_closes_a_connection_that_is_being_accepted(
