@@ -284,6 +284,8 @@ class Connection:
 
         Pass `detail="malformed"` for deliberately invalid frames, so that the trace checker ignores them.
         """
+        if self._is_half_closed:
+            return  # Automatic replies, such as pongs, can come after `finish`.
         frames = [encode(one) if isinstance(one, Message) else one for one in what]
         for frame in frames:
             self._trace.append(Sent(self._trace.now(), self.number, self.peer, self.node, frame, detail=detail))
@@ -361,39 +363,50 @@ class Connection:
         self._writer.transport.abort()
 
     async def close(self) -> None:
-        """Stop reading and close the connection normally."""
+        """Stop reading and close the connection normally.
+
+        Raises:
+            Exception: The suite failed while it handled a frame, and has read nothing since. The case may have
+                failed for that reason alone, so the error must not be discarded.
+        """
         self._read_task.cancel()
-        await asyncio.gather(self._read_task, return_exceptions=True)
+        (read_error,) = await asyncio.gather(self._read_task, return_exceptions=True)
         self._writer.close()
         with contextlib.suppress(OSError):
             await self._writer.wait_closed()
+        if isinstance(read_error, Exception):
+            raise read_error
 
     def _write(self, data: bytes) -> None:
-        # The answer to a ping can follow `finish`. Writing it would raise, and stop the task that reads.
-        if not self._is_half_closed and not self._writer.transport.is_closing():
+        if not self._writer.transport.is_closing():
             self._writer.write(data)
 
     async def _read(self) -> None:
-        frames = self._frames
-        how = "fin"
         try:
-            while data := await self._reader.read(262144):
-                frames.feed(data)
-                while (frame := frames.next_frame()) is not None:
-                    self._handle_frame(frame)
-        except ConnectionError:
-            how = "reset"
-        except ssl.SSLError:
-            how = "alert"
+            how = await self._handle_frames_until_closed()
         except FrameError as error:
             how = f"sent an invalid frame: {error}"
-            self._trace.append(
-                Raw(self._trace.now(), self.number, self.node, self.peer, frames.rest[:65536], str(error))
-            )
+            rest = self._frames.rest[:65536]
+            self._trace.append(Raw(self._trace.now(), self.number, self.node, self.peer, rest, str(error)))
         self.closed_how = how
         self._trace.append(Closed(self._trace.now(), self.number, self.node, how))
         self.inbox.end(_CLOSE_DESCRIPTIONS.get(how, f"ended: {how}"))
         self.closed.set()
+
+    async def _handle_frames_until_closed(self) -> str:
+        """Handle the node's frames, and return how it closed the connection: "fin", "reset" or "alert"."""
+        while True:
+            try:
+                data = await self._reader.read(262144)
+            except ssl.SSLError:
+                return "alert"
+            except OSError:
+                return "reset"
+            if not data:
+                return "fin"
+            self._frames.feed(data)
+            while (frame := self._frames.next_frame()) is not None:
+                self._handle_frame(frame)
 
     def _handle_frame(self, frame: Frame) -> None:
         try:

@@ -15,6 +15,7 @@ import pytest
 from conformance.cases import load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
+from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, HarnessError, Incomplete, Inconclusive, Outcome, Skip, State
@@ -24,6 +25,7 @@ from conformance.settings import Settings
 from conformance.suite.run import lock_output, verdict
 from conformance.suite.selection import SelectionError, select
 from conformance.trace.invariants import INVARIANTS
+from conformance.wire.message import message
 from tests.conformance.nodes import ignore_lag, play
 
 FULL = Settings(
@@ -181,6 +183,26 @@ def test_case_state_reflects_how_the_run_ended(
     outcome = play(run, tmp_path)
     assert (outcome.state, outcome.reason.startswith(reason)) == (state, True)
     assert bool(outcome.artifacts) == (tmp_path / "cases" / "E-01").exists() == state.has_evidence
+
+
+def test_an_error_in_the_suite_while_it_handles_a_frame_is_not_blamed_on_the_node(tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        node = env.peer("n1")
+        connection = await env.peer("n2").dial(await node.listen(), "n1", lane="actor")
+        has_failed = asyncio.Event()
+
+        def fail(_: Received) -> bool:
+            has_failed.set()
+            raise KeyError(7)
+
+        connection.on_received = fail
+        node.connections[0].send(message("ASK_RES", "", id=1, value=None))
+        await has_failed.wait()
+        await connection.receive("ASK_RES", seconds=0.01)
+
+    outcome = play(run, tmp_path)
+    assert outcome.state is State.HARNESS_ERROR
+    assert outcome.reason.startswith("KeyError: 7")
 
 
 def test_a_case_that_does_not_end_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,11 @@ from random import Random
 
 import pytest
 
+from conformance._protocol import PING
 from conformance.harness.connection import split_address
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.relay import Relay
+from conformance.trace.record import Sent
 from conformance.trace.store import Trace
 from conformance.wire.message import message
 
@@ -60,7 +62,8 @@ async def test_responses_that_arrive_before_a_pong_can_still_be_received() -> No
 @pytest.mark.real_time
 async def test_the_suite_sees_a_node_close_a_half_closed_connection_after_a_ping() -> None:
     """A node may send a ping before it reads the suite's FIN, and the suite can no longer answer that ping."""
-    suite = Peer("n2", size=3, trace=Trace(), rng=Random(1), timeout=20)
+    trace = Trace()
+    suite = Peer("n2", size=3, trace=trace, rng=Random(1), timeout=20)
     node = Peer("n1", size=3, trace=Trace(), rng=Random(2), timeout=20)
     try:
         connection = await suite.dial(await node.listen(), "n1", lane="actor")
@@ -70,6 +73,8 @@ async def test_the_suite_sees_a_node_close_a_half_closed_connection_after_a_ping
         accepted.finish()
 
         assert await connection.expect_closed() == "fin"
+        pings = [record for record in trace if isinstance(record, Sent) and record.frame.type == PING]
+        assert len(pings) == 1, "the trace shows a pong that was never sent"
     finally:
         await suite.close()
         await node.close()
