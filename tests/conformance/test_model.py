@@ -355,12 +355,13 @@ def test_no_power_cut_interrupts_a_snapshot_that_makes_the_node_the_only_voter(
     of its log, it may therefore treat the log as damaged, and refuse to start.
     """
 
-    def pick_late_cut(choices: Choices, name: str, *options: object) -> object:
-        """Replace `Choices.pick`, so that the power fails after the snapshot's sync but before the log's."""
-        return options[-1] if name == "cut" else pick(choices, name, *options)
+    def pick_anything_but_a_cut(choices: Choices, name: str, *options: object) -> object:
+        """Replace `Choices.pick`, and fail if the step chooses a moment at which to cut the power."""
+        assert name != "cut", "the suite cut the power; does this plan still make the node the only voter?"
+        return pick(choices, name, *options)
 
     pick = Choices.pick
-    monkeypatch.setattr(Choices, "pick", pick_late_cut)
+    monkeypatch.setattr(Choices, "pick", pick_anything_but_a_cut)
     steps = (Step("ask_non_leader", 776323875), Step("power_cut_during_snapshot", 3424753799))
     plan = Plan(seed=2876937119, peers=3, batches=4, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps)
     command = sys.executable, "-m", "casty", "node"
