@@ -21,6 +21,8 @@ from stress.upgrade.ledger import Ledger
 from stress.upgrade.revisions import RevisionError, Version
 from tests.support import ROOT
 
+UNCONFIRMED_WARNING = "WARNING the connection with node n2 closed before that node confirmed the last 1 message"
+
 
 def git(repository: Path, *arguments: str) -> str:
     identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
@@ -151,6 +153,26 @@ def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr().out.endswith("upgrade n1\n")
 
 
+def write_drill_files(folder: Path, files: dict[str, list[str]]) -> None:
+    """Write the files of a drill in which n1 sent to n2 at the times 3, 5, 11, 13 and 15.
+
+    `files` maps file names to their lines. By default, both nodes have sent a burst, and the rest is empty.
+    """
+    defaults: dict[str, list[str]] = {
+        f"{node}.{kind}": [] for node in ("n1", "n2") for kind in (*messages.KINDS, "log")
+    }
+    defaults["n1.sent"] = list_messages(3, 5, 11, 13, 15)
+    defaults["n1.burst"] = list_messages(15)
+    defaults["n2.burst"] = ["n2 n1 15 0"]
+    for name, lines in (defaults | files).items():
+        (folder / name).write_text("".join(f"{line}\n" for line in lines))
+
+
+def list_messages(*times: int) -> list[str]:
+    """Return the lines that record messages which n1 sent to n2 at these times."""
+    return [f"n1 n2 {time} 0" for time in times]
+
+
 @pytest.mark.parametrize(
     ("handled", "dead", "warning_times", "problem"),
     [
@@ -158,33 +180,40 @@ def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.Cap
         ([5, 11], [13, 15], [], None),
         ([5, 11], [], [14, 16], None),
         ([5, 11, 15], [], [16], None),
-        ([5, 11, 13], [], [], "n1 sent to n2 at the time 15.0, was lost, but no warning in n1.log covers it"),
-        ([5, 11, 13], [], [14], "15.0, was lost"),
-        ([5, 11], [], [16], "13.0, was lost"),
-        ([5, 11], [], [16, 17], "13.0, was lost"),
-        ([5, 13, 15], [], [16], "11.0, was lost"),
-        ([5, 5, 11, 13, 15], [], [], "5.0, was handled or became a dead letter 2 times"),
+        ([5, 11, 13], [], [], r"n1 to n2 \(sent at 15.0\) was lost, but no warning in n1.log covers it"),
+        ([5, 11, 13], [], [14], r"15.0\) was lost"),
+        ([5, 11], [], [16], r"13.0\) was lost"),
+        ([5, 11], [], [16, 17], r"13.0\) was lost"),
+        ([5, 13, 15], [], [16], r"11.0\) was lost"),
+        ([5, 5, 11, 13, 15], [], [], r"5.0\) was handled or became a dead letter 2 times"),
     ],
 )
 def test_a_message_is_handled_once_unless_somebody_is_told(
     tmp_path: Path, handled: list[int], dead: list[int], warning_times: list[int], problem: str | None
 ) -> None:
     """Messages are identified by the time at which they were sent. The upgrade finishes at the time 10."""
-    warning = "WARNING the connection with node n2 closed before that node confirmed the last 1 message"
     files = {
-        "n1.sent": [f"n1 n2 {time} 0" for time in (3, 5, 11, 13, 15)],
-        "n2.handled": [f"n1 n2 {time} 0" for time in handled],
-        "n1.dead": [f"n1 n2 {time} 0" for time in dead],
-        "n1.log": [f"{time} {warning}" for time in warning_times],
-        "n1.handled": [],
-        "n2.sent": [],
-        "n2.dead": [],
-        "n2.log": [],
+        "n2.handled": list_messages(*handled),
+        "n1.dead": list_messages(*dead),
+        "n1.log": [f"{time} {UNCONFIRMED_WARNING}" for time in warning_times],
     }
-    for name, lines in files.items():
-        (tmp_path / name).write_text("".join(f"{line}\n" for line in lines))
+    write_drill_files(tmp_path, files)
 
     with pytest.raises(CheckError, match=problem) if problem else nullcontext():
+        messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
+
+
+def test_a_warning_about_the_receivers_dead_letters_does_not_cover_an_older_loss(tmp_path: Path) -> None:
+    write_drill_files(tmp_path, {"n2.dead": list_messages(13, 15), "n1.log": [f"16 {UNCONFIRMED_WARNING}"]})
+
+    with pytest.raises(CheckError, match=r"11.0\) was lost"):
+        messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
+
+
+def test_every_node_must_send_a_burst_after_the_upgrade(tmp_path: Path) -> None:
+    write_drill_files(tmp_path, {"n2.handled": list_messages(11, 13, 15), "n1.burst": list_messages(5)})
+
+    with pytest.raises(CheckError, match="n1 sent no complete burst"):
         messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
 
 

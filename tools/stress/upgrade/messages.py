@@ -1,7 +1,8 @@
 """The upgrade drill's messages to ordinary actors, and the check that none is lost in silence.
 
-Each node records messages in three files: those that it has sent in `NAME.sent`, those that it has handled in
-`NAME.handled`, and its dead letters in `NAME.dead`. Each line holds the fields of one `Message`.
+Each node records messages in four files: those that it has sent in `NAME.sent`, those that it has handled in
+`NAME.handled`, its dead letters in `NAME.dead`, and the last message of each complete burst in `NAME.burst`.
+Each line holds the fields of one `Message`.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from casty import Actor, Context, DistributedActorSystem
 from casty.types import DeadLetter
 from stress.nodes import CheckError
 
-type Kind = Literal["sent", "handled", "dead"]
+type Kind = Literal["sent", "handled", "dead", "burst"]
 
-KINDS: Final[tuple[Kind, ...]] = ("sent", "handled", "dead")
+KINDS: Final[tuple[Kind, ...]] = ("sent", "handled", "dead", "burst")
 
 INTERVAL_SECONDS: Final = 0.03
 """The time between two messages from one node to another."""
@@ -49,8 +50,8 @@ class Message(NamedTuple):
         return f"{self.sender} {self.receiver} {self.sent_at} {self.number}"
 
     def describe(self) -> str:
-        """Return this message's number, sender, receiver and time, as the subject of an error's sentence."""
-        return f"message {self.number}, which {self.sender} sent to {self.receiver} at the time {self.sent_at},"
+        """Return this message's number, sender, receiver and time, for use in an error."""
+        return f"message {self.number} from {self.sender} to {self.receiver} (sent at {self.sent_at})"
 
     @classmethod
     def parse(cls, line: str) -> Message:
@@ -69,7 +70,7 @@ class Sink(Actor[str]):
         self._messenger.record("handled", msg)
 
     async def on_stop(self) -> None:
-        # Earlier steps of the shutdown exchange pings with the peers, which would flush an earlier burst.
+        # The burst comes this late because the shutdown first pings the peers, which would confirm it.
         await self._messenger.send_last_messages(self._system)
 
 
@@ -106,20 +107,24 @@ class Messenger:
     async def send_last_messages(self, system: DistributedActorSystem) -> None:
         """Send `LAST_MESSAGES` messages to each connected node."""
         for receiver in self._receivers:
-            for _ in range(LAST_MESSAGES):
+            for number in range(1, LAST_MESSAGES + 1):
                 if receiver not in system.peers:
                     break  # each send would wait for a connection, and delay the shutdown
-                await self._send(system, receiver)
+                line = await self._send(system, receiver)
+                if number == LAST_MESSAGES:
+                    self.record("burst", line)
 
     async def _keep_sending(self, system: DistributedActorSystem, receiver: str) -> None:
         while True:
             await self._send(system, receiver)
             await asyncio.sleep(INTERVAL_SECONDS)
 
-    async def _send(self, system: DistributedActorSystem, receiver: str) -> None:
+    async def _send(self, system: DistributedActorSystem, receiver: str) -> str:
+        """Send and record one message, and return its line of text."""
         line = str(Message(self._name, receiver, time.time(), next(self._numbers)))
         await system.ref("sink", Sink, node=receiver).send(line)
         self.record("sent", line)
+        return line
 
 
 def list_missing_deliveries(folder: Path, nodes: Sequence[str], since: float) -> list[str]:
@@ -141,9 +146,15 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
     The old version may lose messages, so losses count only from the Unix time `upgraded_at` on.
 
     Raises:
-        CheckError: A message was duplicated, or lost without a warning (ACTOR-3).
+        CheckError: A message was duplicated, or lost without a warning (ACTOR-3). Or a node sent no complete
+            burst as it stopped, so that its shutdown was not tested.
     """
-    sent, handled, dead = (_read_messages(folder, nodes, kind) for kind in KINDS)
+    sent, handled, dead, bursts = (_read_messages(folder, nodes, kind) for kind in KINDS)
+    burst_senders = {message.sender for message in bursts if message.sent_at >= upgraded_at}
+    for node in nodes:
+        if node not in burst_senders:
+            raise CheckError(f"{node} sent no complete burst as it stopped on the new version; see {node}.log")
+
     outcomes = Counter(handled + dead)
     for message, count in outcomes.items():
         if count > 1:
@@ -151,10 +162,10 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
 
     recent = {message for message in sent if message.sent_at >= upgraded_at}
     lost = recent - outcomes.keys()
-    # A message that became a dead letter may never have reached a connection, so no warning need count it.
-    transmitted = sorted(recent.difference(dead))
     for sender in nodes:
-        own_messages = [message for message in transmitted if message.sender == sender]
+        # The sender's own dead letters never reached a connection, so no warning counts them.
+        transmitted = recent.difference(_read_messages(folder, [sender], "dead"))
+        own_messages = sorted(message for message in transmitted if message.sender == sender)
         _check_warnings(folder / f"{sender}.log", own_messages, lost)
     return (
         f"of {len(recent):,} messages to ordinary actors since the upgrade, "
