@@ -46,8 +46,7 @@ class Sent:
         frame: The frame as its sender wrote it.
         fate: What the simulated network did with the frame.
         detail: Free text. The invariants recognize three words in it: `malformed` (the suite broke the schema
-        on
-            purpose), `scripted` (the suite sent the frame) and `dropped`.
+            on purpose), `scripted` (the suite sent the frame) and `dropped`.
     """
 
     time: float
