@@ -25,7 +25,7 @@ class ClientRequest:
     leadership: Leadership | None
     """The node's leadership when the request was sent, or None if the node was not the leader."""
     after: int
-    """The length of the node's log when the request was sent. The request's entry must have a higher index."""
+    """The request's entry must have a higher index. This starts as the length of the node's log."""
     read: Read | None = None
     """The state of the request if it is a read that bypasses the log, and otherwise None."""
     answer: dict[str, Any] | None = None
@@ -54,6 +54,21 @@ class ClientRequest:
     def is_appended(self, log: Log) -> bool:
         """Return whether `log` contains an entry for this request."""
         return any(map(self.is_in, log[self.after :]))
+
+    def on_elected(self, leadership: Leadership) -> None:
+        """Allow the node to serve this unanswered request in the new term that it has won.
+
+        Another leader may have shortened the node's log since the request was sent, so the new term can start
+        at a lower index than the old one.
+        """
+        self.after = min(self.after, leadership.first - 1)
+        if self.read is None:
+            return
+        if self.read.is_confirmed:
+            self.read.first = min(self.read.first, leadership.first)
+        else:  # the node may ask again (READ-3)
+            self.leadership = leadership
+            self.read = leadership.on_read(self.read.index_min)
 
 
 def record_command(server: RaftServer, index: int, asks: Iterable[ClientRequest]) -> None:
@@ -119,11 +134,10 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
 
 def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict[str, Any]) -> None:
     """Check that a read was confirmed by a quorum, and that it is not stale (READ-1, READ-2)."""
-    assert ask.leadership is not None, "only a leader serves reads"
     index = answer["index"]
     require(read.is_confirmed, "READ-2", "no response before a quorum confirms the leadership")
-    require(server.commit_max >= ask.leadership.first, "READ-1", "no response before its no-op is committed")
-    low = max(read.index_min, ask.leadership.first)
+    require(server.commit_max >= read.first, "READ-1", "no response before its no-op is committed")
+    low = max(read.index_min, read.first)
     high = server.commit_max
     require(low <= index <= high, "READ-1", f"a read index from {low} to {high}")
     if ask.actor == "$kv":

@@ -203,6 +203,31 @@ def test_read_index_of_a_new_leader_covers_its_first_entry(index: int, rule: str
     assert broken(lambda: check_answer(server, ask, {"index": index})) == rule
 
 
+@pytest.mark.parametrize(("new_first", "rule"), [(3, ""), (4, ""), (6, ""), (2, "READ-1")])
+def test_a_confirmed_read_may_use_the_first_entry_of_either_term(new_first: int, rule: str) -> None:
+    """[READ-1] A read is confirmed in a term that starts at index 4, and index 3 is already committed."""
+    server = replace(follower(1, 1), votes={N1, N2, N3})
+    old = Leadership(server)
+    ask = ClientRequest("$log", {"op": "read"}, old, len(server.log), old.on_read(3))
+    for voter in (N2, N3):
+        old.on_answer(voter, 1)
+
+    server = replace(follower(*[1] * (new_first - 2)), term=4, votes={N1, N2, N3})
+    ask.on_elected(Leadership(server))
+    server.commit_max = new_first
+    assert broken(lambda: check_answer(server, ask, {"index": min(new_first, 4)})) == rule
+
+
+def test_a_reelected_leader_may_append_a_waiting_command_to_its_shortened_log() -> None:
+    """[COMMIT-4] The command arrived when the log had nine entries, but another leader has left only one."""
+    command = {"op": "put", "key": "a", "value": 1}
+    ask = ClientRequest("$kv", command, None, 9)
+    server = replace(follower(), is_basic=True, votes={N1, N2, N3})
+    ask.on_elected(Leadership(server))
+    server.log = (FIRST, *log_of(2), Entry(2, "command", pack(command)))
+    assert broken(lambda: record_command(server, 3, [ask])) == ""
+
+
 def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
     batch = Entry(1, "command", Batch(b"", stamp(1, 1), 5, [], {b"z": b"1"}).encode())
     put = Entry(1, "command", pack({"op": "put", "key": "a", "value": 1}))
@@ -367,4 +392,40 @@ def test_no_power_cut_interrupts_a_snapshot_that_makes_the_node_the_only_voter(
     command = sys.executable, "-m", "casty", "node"
     settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
     outcome = run_case(load()["Z-04"], settings)
+    assert outcome.state is State.PASS, outcome
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.needs("strace")
+def test_a_reelected_leader_may_serve_a_read_from_a_term_whose_first_entry_was_replaced(tmp_path: Path) -> None:
+    """[READ-1] [READ-3] The read index need only cover the first entry of the term in which it is served.
+
+    In this plan, a quorum confirms a read in term 5, which starts at index 9. Another leader then shortens the
+    log, and the node serves the read in term 7, at index 8.
+    """
+    steps = (
+        Step("append", 767139321),
+        Step("append", 2384908629),
+        Step("read", 2397607124),
+        Step("follower_responds", 1347818786),
+        Step("follower_responds", 962759290),
+        Step("invalid_acknowledgment", 3251096778),
+        Step("follower_responds", 86453806),
+        Step("follower_responds", 4054069446),
+        Step("power_cut_after_commit", 70312786),
+    )
+    plan = Plan(
+        seed=3586287614,
+        peers=4,
+        batches=1,
+        may_be_alone=True,
+        is_traced=True,
+        sync_ms=40,
+        election_ms=160,
+        steps=steps,
+    )
+    command = sys.executable, "-m", "casty", "node"
+    settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
+    outcome = run_case(load()["Z-02"], settings)
     assert outcome.state is State.PASS, outcome
