@@ -280,7 +280,7 @@ class Connection:
         self._trace.append(Opened(self._trace.now(), self.number, dialler, listener, lane))
 
     def send(self, *what: Message | Frame, detail: str = "") -> None:
-        """Send messages or frames in a single write.
+        """Send messages or frames in a single write. After `finish`, this does nothing.
 
         Pass `detail="malformed"` for deliberately invalid frames, so that the trace checker ignores them.
         """
@@ -366,8 +366,8 @@ class Connection:
         """Stop reading and close the connection normally.
 
         Raises:
-            Exception: The suite failed while it handled a frame, and has read nothing since. The case may have
-                failed for that reason alone, so the error must not be discarded.
+            Exception: Any exception that stopped the reading task. It is an error in the suite, and may be why
+                the case failed.
         """
         self._read_task.cancel()
         (read_error,) = await asyncio.gather(self._read_task, return_exceptions=True)

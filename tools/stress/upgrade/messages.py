@@ -70,7 +70,7 @@ class Sink(Actor[str]):
         self._messenger.record("handled", msg)
 
     async def on_stop(self) -> None:
-        # The burst comes this late because the shutdown first pings the peers, which would confirm it.
+        # The shutdown first pings the peers, and their replies would confirm any earlier burst.
         await self._messenger.send_last_messages(self._system)
 
 
@@ -146,8 +146,8 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
     The old version may lose messages, so losses count only from the Unix time `upgraded_at` on.
 
     Raises:
-        CheckError: A message was duplicated, or lost without a warning (ACTOR-3). Or a node sent no complete
-            burst as it stopped, so that its shutdown was not tested.
+        CheckError: A message was duplicated or lost without a warning (ACTOR-3), or a stopping node sent no
+            complete burst.
     """
     sent, handled, dead, bursts = (_read_messages(folder, nodes, kind) for kind in KINDS)
     burst_senders = {message.sender for message in bursts if message.sent_at >= upgraded_at}
