@@ -394,7 +394,10 @@ class Connection:
         self.closed.set()
 
     async def _handle_frames_until_closed(self) -> str:
-        """Handle the node's frames, and return how it closed the connection: "fin", "reset" or "alert"."""
+        """Handle incoming frames until the node closes the connection, and return how the node closed it.
+
+        The result is "fin" for a normal close, "reset" for a socket error, or "alert" for a TLS error.
+        """
         while True:
             try:
                 data = await self._reader.read(262144)

@@ -205,7 +205,11 @@ def test_read_index_of_a_new_leader_covers_its_first_entry(index: int, rule: str
 
 @pytest.mark.parametrize(("new_first", "rule"), [(3, ""), (4, ""), (6, ""), (2, "READ-1")])
 def test_a_confirmed_read_may_use_the_first_entry_of_either_term(new_first: int, rule: str) -> None:
-    """[READ-1] A read is confirmed in a term that starts at index 4, and index 3 is already committed."""
+    """[READ-1] The model lets a reelected leader serve an earlier read, unless the read index is stale.
+
+    A quorum confirms the read in a term whose first entry has index 4. The node is then elected again, and that
+    term's first entry has the index `new_first`. Index 3 was committed before the read, so index 2 is stale.
+    """
     server = replace(follower(1, 1), votes={N1, N2, N3})
     old = Leadership(server)
     ask = ClientRequest("$log", {"op": "read"}, old, len(server.log), old.on_read(3))
@@ -219,7 +223,10 @@ def test_a_confirmed_read_may_use_the_first_entry_of_either_term(new_first: int,
 
 
 def test_a_reelected_leader_may_append_a_waiting_command_to_its_shortened_log() -> None:
-    """[COMMIT-4] The command arrived when the log had nine entries, but another leader has left only one."""
+    """[COMMIT-4] The model accepts a command at a lower index than the log's length when the command arrived.
+
+    The log had nine entries then, but another leader has since removed all but one.
+    """
     command = {"op": "put", "key": "a", "value": 1}
     ask = ClientRequest("$kv", command, None, 9)
     server = replace(follower(), is_basic=True, votes={N1, N2, N3})
@@ -381,7 +388,7 @@ def test_no_power_cut_interrupts_a_snapshot_that_makes_the_node_the_only_voter(
     """
 
     def pick_anything_but_a_cut(choices: Choices, name: str, *options: object) -> object:
-        """Replace `Choices.pick`, and fail if the step chooses a moment at which to cut the power."""
+        """Make the plan's random choices as usual, but fail the test if one is the moment of a power cut."""
         assert name != "cut", "the suite cut the power; does this plan still make the node the only voter?"
         return pick(choices, name, *options)
 
