@@ -4,6 +4,17 @@ A case's docstring is shown to users: a title, then its `given`, `when`, `expect
 Unless a case says otherwise, n1 is the node under test, and the suite plays the other nodes. A pair such as (3,
 2) is the log entry with index 3 and term 2. A fresh server has not yet joined a cluster. An ask is a message to
 an actor that expects a reply, and names that start with `$` are built-in actors.
+
+A simulated peer answers as a correct server would, unless its lie is the subject of the case. Casty tolerates
+many lies that another correct design does not, so follow these rules even if Casty passes without them:
+
+- Answer from the peer's own log, with `Peer.follow` or `Peer.follows_leader`. Do not accept a request that
+  leaves a gap, and do not reject what the peer has accepted, unless the peer has restarted since.
+- A node may take only the first response to a request. A second one may repeat or extend a success, but the
+  verdict must not depend on the node reading it.
+- Do not withhold a response just to keep a peer behind, because a leader may wait for each one.
+- The next request is not always the next event. It may be a retry, or a heartbeat that is sent apart from the
+  entries. Select a request by its term or its entries.
 """
 
 from __future__ import annotations

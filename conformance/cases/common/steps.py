@@ -31,6 +31,8 @@ INSPECTION: Final = ("introspect", "snapshot")
 """The capabilities that a case needs to make a node compact its log and to inspect the result."""
 FENCE_PING_ID: Final = 2**64 - 1
 """The id of the ping that marks the end of a test input. No golden vector contains a ping with this id."""
+TEMPORARY_REFUSALS: Final = ("not_leader", "overloaded")
+"""The codes with which `$kv` may refuse requests until a new leader has committed its first entry."""
 CANDIDACIES_MAX: Final = 20
 """The maximum number of elections that `expect_no_victory` tries before it gives up."""
 
@@ -298,7 +300,7 @@ async def start_single_node(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
 async def wait_for_leadership(client: Client) -> None:
     """Poll the node that `client` is connected to until it serves `$kv` reads as the leader."""
     while not (answer := await client.kv("get", "nothing"))["ok"]:
-        if answer.get("code") != "not_leader":
+        if answer.get("code") not in TEMPORARY_REFUSALS:
             raise ExpectationFailed("$kv get to answer ok, or not_leader until n1 leads", repr(answer))
 
 
@@ -317,6 +319,11 @@ def value_of(answer: dict[str, Any], asked: str) -> Any:
     if not answer["ok"]:
         raise ExpectationFailed(f"$kv to answer {asked} with ok true and a value", repr(answer))
     return answer["value"]
+
+
+def is_uncertain(answer: dict[str, Any]) -> bool:
+    """Return whether a `$kv` reply leaves the outcome open, as it may after a timeout that the node chooses."""
+    return not answer["ok"] and not answer["definite"]
 
 
 def acknowledge_all(scripted: ScriptedCluster) -> None:

@@ -60,8 +60,7 @@ async def server_is_added(env: CaseEnv) -> None:
     why: a cluster that cannot add servers eventually loses its majority as machines fail
     """
     scripted, (n2, _, n4) = await start_leader_with_spare(env)
-    n4.stored = ALL_ENTRIES
-    n4.acks_heartbeats = True
+    n4.follows_leader = True
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 2, "n1 n2 n3", newcomers="n4")
@@ -143,8 +142,7 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     why: n4 would still believe that it is a voter, and would campaign repeatedly
     """
     scripted, (n2, _, n4) = await start_leader_with_spare(env)
-    n4.stored = ALL_ENTRIES
-    n4.acks_heartbeats = True
+    n4.follows_leader = True
     client = await scripted.client()
     for _ in range(2):
         await expect_result(client, client.send_change(add=["n4"], seconds=env.timeout), "done")
@@ -165,17 +163,18 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await start_as_leader(env)
     n2.stored = 2
-    n3.stored = ALL_ENTRIES
+    n3.acks_heartbeats = False
+    n3.follows_leader = True
     client = await scripted.client()
     removal = client.send_change(remove=["n3"], seconds=env.timeout)
     await wait_for_entry(scripted, n3, 3)
-    n3.acks_heartbeats = False
+    n3.follows_leader = False
     await next_heartbeats(scripted, n2)  # by now, n1 has processed n3's response
     n2.stored = ALL_ENTRIES
     await expect_result(client, removal, "done")
     addition = client.send_change(add=["n3"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 4, "n1 n2", newcomers="n3")
-    n3.acks_heartbeats = True
+    n3.follows_leader = True
     await expect_result(client, addition, "done")
 
 
@@ -196,6 +195,14 @@ async def removal_needs_a_responsive_remaining_majority(env: CaseEnv) -> None:
     await expect_no_entry(scripted, n3, 2, "because n2 does not answer (MEMBERS-9)")
 
 
+async def _lose_disk(env: CaseEnv, peer: Peer) -> None:
+    """Restart `peer` with a new storage id and an empty log. Once it reconnects, it follows the leader."""
+    peer.store_id = env.rng.randbytes(16)
+    await peer.restart()
+    peer.stored = 0
+    peer.follows_leader = True
+
+
 @case("J-64", "MEMBERS-8", "FORM-1", capabilities=CAPS)
 async def lost_disk_is_replaced(env: CaseEnv) -> None:
     """A member that lost its disk can replace its former self under a new storage id.
@@ -208,9 +215,8 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await start_as_leader(env)
     old = n3.server
-    n3.store_id = env.rng.randbytes(16)
-    await n3.restart()
     acknowledge_all(scripted)
+    await _lose_disk(env, n3)
     await scripted.meet(n3, back=True)
     client = await scripted.client()
     id = client.send_change(add=["n3"], seconds=env.timeout)
@@ -270,9 +276,8 @@ async def lost_disk_is_replaced_after_a_while(env: CaseEnv) -> None:
     scripted = await env.scripted(eager=True, environment={"CF_REPLACE_LOST_DISKS": "1"})
     n2, n3 = scripted.peers
     await scripted.lead()
-    n3.store_id = env.rng.randbytes(16)
-    await n3.restart()
     acknowledge_all(scripted)
+    await _lose_disk(env, n3)
     began = env.trace.now()
     await scripted.meet(n3, back=True)
     received, _ = await next_configuration(scripted, n2, 2)

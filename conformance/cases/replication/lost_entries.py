@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from conformance.case import Harm, case
+from conformance.cases.common.leaders import requests_until_stored
 from conformance.cases.common.membership import expect_uncommitted, wait_for_leader_commit
 from conformance.cases.common.stale_directories import expect_stale, restart_follower
 from conformance.cases.common.steps import next_heartbeats, start_as_leader, wait_for_entry
@@ -116,12 +117,7 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     n2.requests.skip()
     n2.acknowledge(first)
     n2.answer(second, success=False, match_index=0, conflict_index=2)
-    n2.stored = 2
-    n2.acks_heartbeats = True
-    received = await n2.requests.receive(
-        "APPEND_ENTRIES_REQ", where=lambda request: request["prev_log_index"] >= 2, that="begins after entry 2"
-    )
-    n2.acknowledge(received)
-    n2.acknowledge(await wait_for_entry(scripted, n2, 3))
+    async for received in requests_until_stored(env, n2, 3):
+        n2.follow(received)
     if n2.raft.closed.is_set():
         raise ExpectationFailed("n2's connections to stay open", f"closed: {n2.raft.closed_how}")

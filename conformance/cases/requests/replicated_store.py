@@ -83,13 +83,11 @@ async def expect_snapshot_contents(
     the replicated store `store` and the `$kv` state `values`.
     """
     n2, n3 = scripted.peers
-    first_requests = await scripted.make_leader()
+    first_requests = await scripted.make_leader(n3)
     n3.stored = 2**32
     n3.acknowledge(first_requests["n3"])
     await scripted.applied(last + 1)
     await (await scripted.client()).raft("snapshot")
-    n2.acks_heartbeats = False
-    n2.requests.skip()  # n2 has already answered these requests
     data = await receive_snapshot(scripted, n2, last + 1)
     wanted = f"a snapshot with {store} and the values {values}"
     try:

@@ -56,15 +56,13 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     """If a follower's next entry was compacted, the leader sends its snapshot and then the later entries.
 
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
-    when: n2 refuses AppendEntries with conflict_index 2, and accepts the snapshot
+    when: n2 reconnects, refuses any AppendEntries that would leave a gap, and accepts the snapshot
     expect: INSTALL_SNAPSHOT_REQ up to 5 with the member list, the cluster id and the right size and checksum;
         then AppendEntries after 5
     why: otherwise n2 never catches up
     """
     scripted, client = await start_compacted_leader(env)
     n2, n3 = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()  # n2 has already answered these requests
     data = await receive_snapshot(scripted, n2, 5)
     if data != pack([[f"k{index}", index] for index in range(2, 6)]):
         raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
@@ -88,8 +86,6 @@ async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> 
     """
     scripted, _ = await start_compacted_leader(env)
     n2, _ = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()  # n2 has already answered these requests
     received = await next_chunk(n2)
     for _ in range(3):
         await n2.requests.receive("APPEND_ENTRIES_REQ")
@@ -110,8 +106,6 @@ async def leader_asks_for_the_resume_offset(env: CaseEnv) -> None:
     """
     scripted, _ = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()
     probe = await next_chunk(n2)
     probe.expect(offset=0, data=b"")
     n2.answer(probe, last_included_index=4, offset=1_000_000, installed=False)
@@ -135,10 +129,8 @@ async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
     """
     scripted, _ = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()
     await next_chunk(n2)
-    n2.acks_heartbeats = True
+    n2.follows_leader = True
     for offset, wanted in ((0, 1_000_000), (1_000_000, 0)):
         received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ", offset=offset)
         n2.answer(received, last_included_index=4, offset=wanted, installed=False)
@@ -174,7 +166,6 @@ async def transfer_completes_after_the_follower_lost_its_part(env: CaseEnv) -> N
     """
     scripted, client = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
-    scripted.announce()
     receiver = SnapshotReceiver(scripted, n2, last=4)
     await receiver.receive_part()
     await receiver.restart()
@@ -193,8 +184,6 @@ class SnapshotReceiver:
         self._peer = peer
         self._last = last
         self._data = b""
-        peer.acks_heartbeats = False
-        peer.requests.skip()
 
     async def receive_part(self) -> None:
         """Store the first chunk, and leave the second one unanswered."""
@@ -268,7 +257,7 @@ async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
 
     given: n1 is the leader, keeps 100 entries, and has a snapshot of the entries up to 5. n2 has only entry
         1
-    when: n2 refuses AppendEntries with conflict_index 2
+    when: n2 reconnects, and refuses any AppendEntries that would leave a gap
     expect: AppendEntries with entries from 2 on, and no snapshot
     why: otherwise even a short outage would require transferring the entire state
     """
@@ -276,12 +265,10 @@ async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
     launch = replace(env.launch(election_ms=election), kept_entries=100)
     scripted, _ = await start_compacted_leader(env, launch=launch)
     n2, _ = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()
     while True:
         received = await n2.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
         if received.kind == "INSTALL_SNAPSHOT_REQ":
             raise received.failure("the entries from 2 on, which n1 still has", "a snapshot")
         if received["prev_log_index"] == 1 and received["entries"]:
             return
-        n2.answer(received, success=False, match_index=0, conflict_index=2)
+        n2.follow(received)
