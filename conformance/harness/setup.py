@@ -22,6 +22,7 @@ DIAL: Final = SetupStep("waiting for the node to dial its peers", ("PEER-2",))
 FORMATION: Final = SetupStep(
     "getting the node's vote to form the cluster", ("FORM-4", "FORM-5", "PREVOTE-2", "VOTE-2", "VOTE-3")
 )
+VOTE: Final = SetupStep("getting the node's vote while it hears no leader", ("TERM-1", "VOTE-2", "VOTE-3"))
 LOG: Final = SetupStep("giving the node a log", ("APPEND-2", "APPEND-4", "APPEND-7"))
 RESTART: Final = SetupStep("restarting the node", ("LAUNCH-6",))
 ELECTION: Final = SetupStep("getting the node elected", ("ELECT-1", "PREVOTE-1", "VOTE-6", "LEADER-1"))

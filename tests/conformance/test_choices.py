@@ -38,6 +38,8 @@ def run_on_mutant(folder: Path, name: str, case: str) -> Outcome:
     [
         ("rejection-deletes-the-conflict", "R-70", True),
         ("rejection-deletes-one-entry-too-many", "R-05", False),
+        ("denies-votes-while-it-hears-a-leader", "E-59", True),
+        pytest.param("ignores-votes-while-it-hears-a-leader", "E-59", True, marks=pytest.mark.slow),
         pytest.param("counts-the-whole-request", "R-69", True, marks=pytest.mark.slow),
         pytest.param("any-success-matches-the-whole-log", "R-71", False, marks=pytest.mark.slow),
         pytest.param("appends-no-noop", "R-24", True, marks=pytest.mark.slow),
@@ -59,3 +61,13 @@ def test_dependent_case_waits_for_the_case_that_tests_the_choice(tmp_path: Path,
     """Neither leader is blamed for the bug of Figure 8."""
     outcome = run_on_mutant(tmp_path, mutant, "R-22")
     assert (outcome.state, outcome.waits_for, outcome.rules) == (State.INCONCLUSIVE, "R-69", [])
+
+
+def test_voter_that_protects_its_leader_is_not_accused_of_losing_its_term(tmp_path: Path) -> None:
+    outcome = run_on_mutant(tmp_path, "denies-votes-while-it-hears-a-leader", "P-02")
+    assert (outcome.state, outcome.waits_for, outcome.candidates) == (State.INCONCLUSIVE, "E-59", [])
+
+
+def test_voter_that_also_denies_votes_without_a_leader_is_not_excused(tmp_path: Path) -> None:
+    outcome = run_on_mutant(tmp_path, "keeps-the-leader-of-an-older-term", "E-01")
+    assert (outcome.state, outcome.waits_for) == (State.FAIL, "")
