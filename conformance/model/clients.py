@@ -91,7 +91,7 @@ def record_command(server: RaftServer, index: int, asks: Iterable[ClientRequest]
             ask.sent_log = server.log[:index]
             return
     expected = f"entry {index} to hold a command that a client is waiting for, and only once"
-    require(not server.is_basic, "COMMIT-4", expected, "entries")
+    require(not server.is_basic, "KV-4", expected, "entries")
 
 
 def is_ahead_of_model(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> bool:

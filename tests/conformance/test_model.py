@@ -151,7 +151,7 @@ def test_overwritten_command_has_definitely_failed_only_once_its_replacement_is_
     server = replace(follower(), is_basic=True, log=(FIRST, Entry(2, "command", pack(command))))
     ask = ClientRequest("$kv", command, None, 1)
     record_command(server, 2, [ask])
-    assert broken(lambda: record_command(server, 2, [ask])) == "COMMIT-4", "a command is appended only once"
+    assert broken(lambda: record_command(server, 2, [ask])) == "KV-4", "a command is appended only once"
     server = replace(server, log=(FIRST, *log_of(3)), commit_max=commit)
     assert broken(lambda: check_answer(server, ask, {"ok": False, "definite": True, "index": 0})) == rule
 
