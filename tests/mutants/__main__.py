@@ -7,6 +7,7 @@ names must fail, and must blame a rule that the mutant breaks.
     python -m tests.mutants --only 'vote-*'     run the mutants whose name matches
     python -m tests.mutants --sample 24         run a sample of quick mutants that varies with the commit
     python -m tests.mutants --tutorial          run the mutants of the tutorial's node, at the level raft
+    python -m tests.mutants --variant NAME      plant the safety bugs in the benign change NAME instead
     python -m tests.mutants --benign            check that harmless changes pass every case of their layer
     python -m tests.mutants --reference CMD     use CMD as the other implementation in mixed clusters
 
@@ -37,7 +38,7 @@ from pathlib import Path
 
 from casty.cli.console import program
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import Case, Layer
+from conformance.case import Case, Harm, Layer
 from conformance.cases import load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
@@ -94,6 +95,7 @@ class Result:
         lines += [
             f"{it.case} blames {', '.join(_blamed(it))}, not {', '.join(self._broken)}" for it in misblamed
         ]
+        lines += [f"{it.case} does not show the bug: {it.got}" for it in self.outcomes if self._lacks_proof(it)]
         return lines + [f"{it.case} {it.state}: see {it.artifacts}" for it in self.wrong if it.artifacts]
 
     @property
@@ -108,7 +110,15 @@ class Result:
         """
         return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(_blamed(outcome))
 
+    def _lacks_proof(self, outcome: Outcome) -> bool:
+        """Return whether a failure had to show the bug itself, but shows only a symptom such as a timeout."""
+        if self.mutant.may_time_out or outcome.state not in _FOUND or outcome.invariant:
+            return False
+        return set(_blamed(outcome)) <= set(outcome.unproven)
+
     def _is_right(self, outcome: Outcome) -> bool:
+        if self._lacks_proof(outcome):
+            return False
         if self.mutant.killed_by:
             return outcome.state in _FOUND and not self._blames_another_rule(outcome)
         if outcome.case in self.mutant.nonstrict:
@@ -129,20 +139,33 @@ def main() -> int:
     parser.add_argument("--only", default="*", help="run only the mutants whose name matches this glob")
     parser.add_argument("--tutorial", action="store_true", help="mutate the tutorial's node, not the library")
     parser.add_argument("--benign", action="store_true")
+    parser.add_argument("--variant", metavar="NAME", help="plant the safety bugs in this benign change")
     parser.add_argument("--sample", type=int, metavar="N", help="run N mutants, spread over the table")
     parser.add_argument(
         "--rotation", type=int, metavar="N", help="select the sample (default: derived from the commit)"
     )
+    parser.add_argument("--write", type=Path, metavar="DIR", help="write one mutant, and print its command")
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument(
         "--reference", default=shlex.join(REFERENCE), metavar="CMD", help="the other node of mixed clusters"
     )
     parsed = parser.parse_args()
+    table = {mutant.name: mutant for mutant in load_mutants(TUTORIAL if parsed.tutorial else SUITE)}
     chosen = [
         mutant
-        for mutant in load_mutants(TUTORIAL if parsed.tutorial else SUITE)
+        for mutant in table.values()
         if fnmatchcase(mutant.name, parsed.only) and parsed.benign is not bool(mutant.killed_by)
     ]
+    if parsed.variant is not None:
+        if parsed.variant not in table:
+            parser.error(f"the table has no entry {parsed.variant!r}; for the tutorial's table, add --tutorial")
+        chosen = _plant_safety_bugs(chosen, table[parsed.variant])
+    build = build_tutorial_node if parsed.tutorial else build_casty_node
+    if parsed.write is not None:
+        if len(chosen) != 1:
+            parser.error(f"--write needs one mutant, but --only {parsed.only!r} selects {len(chosen)}")
+        print(shlex.join(build(chosen[0], parsed.write).command))
+        return 0
     sample: int | None = parsed.sample
     if sample is not None:
         rotation: int = rotation_of(LIBRARY) if parsed.rotation is None else parsed.rotation
@@ -153,7 +176,6 @@ def main() -> int:
             )
     scale = time_scale()
     reference = tuple(shlex.split(parsed.reference))
-    build = build_tutorial_node if parsed.tutorial else build_casty_node
     run_mutant = partial(run, scale=scale, reference=reference, build=build)
     results: list[Result] = []
     with ProcessPoolExecutor(parsed.jobs, initializer=_prepare_worker) as pool:
@@ -170,6 +192,16 @@ def main() -> int:
     survivors = [result for result in results if result.wrong]
     print(f"{len(results) - len(survivors)} of {len(results)} behaved as expected")
     return 1 if survivors or not results else 0
+
+
+def _plant_safety_bugs(mutants: list[Mutant], variant: Mutant) -> list[Mutant]:
+    """Return the mutants that break safety or durability, each combined with the benign change `variant`."""
+    cases = load()
+    return [
+        replace(mutant, edits=(*variant.edits, *mutant.edits), may_time_out=False)
+        for mutant in mutants
+        if any(cases[id].harm in (Harm.SAFETY, Harm.DURABILITY) for id in mutant.killed_by)
+    ]
 
 
 def _prepare_worker() -> None:

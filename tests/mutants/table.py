@@ -53,6 +53,8 @@ class Mutant:
     """The number of seeds that a simulator needed to kill the mutant when it was last run."""
     only_with: tuple[str, ...] = ()
     """The events, workloads or faults that an `apps` seed needs to kill the mutant. Other seeds are skipped."""
+    may_time_out: bool = True
+    """Whether a conformance case that fails only by a timeout counts as a kill."""
     raises: str = ""
     """The name of an exception in `STALE_ERRORS` that is this mutant's intended effect, and so counts as a
     kill.
