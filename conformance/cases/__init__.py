@@ -8,11 +8,11 @@ an actor that expects a reply, and names that start with `$` are built-in actors
 A simulated peer answers as a correct server would, unless its lie is the subject of the case. Casty tolerates
 many lies that another correct design does not, so follow these rules even if Casty passes without them:
 
-- Answer from the peer's own log, with `Peer.follow` or `Peer.follows_leader`. Do not accept a request that
+- Answer from the peer's own log: call `Peer.follow`, or set `Peer.follows_leader`. Do not accept a request that
   leaves a gap, and do not reject what the peer has accepted, unless the peer has restarted since.
 - A node may take only the first response to a request. A second one may repeat or extend a success, but the
   verdict must not depend on the node reading it.
-- Do not withhold a response just to keep a peer behind, because a leader may wait for each one.
+- Withhold a response only if the case is about a late response, because a leader may wait for each one.
 - The next request is not always the next event. It may be a retry, or a heartbeat that is sent apart from the
   entries. Select a request by its term or its entries.
 """

@@ -301,7 +301,7 @@ async def wait_for_leadership(client: Client) -> None:
     """Poll the node that `client` is connected to until it serves `$kv` reads as the leader."""
     while not (answer := await client.kv("get", "nothing"))["ok"]:
         if answer.get("code") not in TEMPORARY_REFUSALS:
-            raise ExpectationFailed("$kv get to answer ok, or not_leader until n1 leads", repr(answer))
+            raise ExpectationFailed("$kv get to answer ok, not_leader or overloaded", repr(answer))
 
 
 def expect_exit(status: int, wanted: int, when: str) -> None:
