@@ -43,6 +43,7 @@ def run_on_mutant(folder: Path, name: str, case: str) -> Outcome:
         pytest.param("counts-the-whole-request", "R-69", True, marks=pytest.mark.slow),
         pytest.param("any-success-matches-the-whole-log", "R-71", False, marks=pytest.mark.slow),
         pytest.param("appends-no-noop", "R-24", True, marks=pytest.mark.slow),
+        ("appends-two-noops", "R-72", True),
     ],
 )
 def test_only_the_safe_variant_of_a_choice_is_a_deviation(
@@ -68,6 +69,7 @@ def test_voter_that_protects_its_leader_is_not_accused_of_losing_its_term(tmp_pa
     assert (outcome.state, outcome.waits_for, outcome.candidates) == (State.INCONCLUSIVE, "E-59", [])
 
 
-def test_voter_that_also_denies_votes_without_a_leader_is_not_excused(tmp_path: Path) -> None:
-    outcome = run_on_mutant(tmp_path, "keeps-the-leader-of-an-older-term", "E-01")
+@pytest.mark.parametrize("bug", ["keeps-the-leader-of-an-older-term", "keeps-its-vote-for-a-newer-candidate"])
+def test_voter_that_also_denies_votes_without_a_leader_is_not_excused(tmp_path: Path, bug: str) -> None:
+    outcome = run_on_mutant(tmp_path, bug, "E-01")
     assert (outcome.state, outcome.waits_for) == (State.FAIL, "")
