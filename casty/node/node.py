@@ -63,11 +63,14 @@ class CancelScope:
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = asyncio.current_task()
         self._interrupted: asyncio.Task[Any] | None = None
+        self._earlier_cancellations = 0
+        """The task's `cancelling()` before the interruption. See `clear_stale_cancellation`."""
 
     def interrupt(self) -> None:
         """Cancel the body of the `async with` block, unless the block is already exiting."""
         if self._task is not None:
             self._interrupted = self._task
+            self._earlier_cancellations = self._task.cancelling()
             self._task.cancel()
 
     async def leave(
@@ -82,7 +85,7 @@ class CancelScope:
         """
         self._task = None
         interrupted = self._interrupted
-        is_cancelled = interrupted is not None and interrupted.uncancel() > 0
+        is_cancelled = interrupted is not None and interrupted.uncancel() > self._earlier_cancellations
         try:
             await finish_shutdown(shutdown)
         except asyncio.CancelledError:
