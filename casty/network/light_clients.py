@@ -60,7 +60,11 @@ class LightClients:
         for connection in self.connections:
             if connection.out.is_paused:
                 connection.out.check_progress()
-            if connection.pinged_at is None:
+            if connection.is_behind:
+                connection.pinged_at = None
+                # The client's own ping waits behind its requests, so it needs another sign of life.
+                connection.send(self._node.wire.encode(Ping(id=0, pong=False)), flush=True)
+            elif connection.pinged_at is None:
                 if now - connection.heard_at >= PING_SECONDS:
                     connection.pinged_at = now
                     connection.send(self._node.wire.encode(Ping(id=0, pong=False)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import pytest
 
@@ -10,6 +11,7 @@ from casty import NodeUnreachableError, NotSentError
 from casty.base import _protocol as p
 from casty.network import mesh as mesh_module
 from casty.network import send_queue
+from casty.network.pings import CONFIRMATION_IDS, PROGRESS_IDS
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
@@ -111,6 +113,34 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         assert len((await first).payload) == 15 << 20
         assert (await peer.next()).payload == "it reads again"
         assert len(letters) == 3
+
+
+@pytest.mark.parametrize(
+    ("ids", "is_progress"),
+    [
+        (CONFIRMATION_IDS[1:21], True),
+        (PROGRESS_IDS[1:21], True),
+        ([PROGRESS_IDS[1]] * 20, False),
+        (PROGRESS_IDS[1 << 30 :][:20], False),
+    ],
+    ids=["confirmed messages", "progress reports", "a repeated report", "more bytes than were sent"],
+)
+async def test_senders_keep_waiting_while_the_peer_confirms_what_was_sent(
+    ids: Sequence[int], is_progress: bool
+) -> None:
+    """MSG-16, PEER-9: The socket accepts nothing for twice `STALL_SECONDS`."""
+    async with dialling() as (a, peer, _):
+        peer.stop_reading()
+        ref = a.ref("x", node="peer")
+        for message in [b""] * 20 + [bytes(2 << 20)]:
+            await ref.send(message)
+        waiting = asyncio.create_task(ref.send(b""))
+        for number in ids:
+            peer.say(p.PING, "", {"id": number, "pong": True})
+            await asyncio.sleep(1)
+        assert waiting.done() is not is_progress
+        peer.close()
+        await waiting
 
 
 @pytest.mark.event_loops
