@@ -25,7 +25,17 @@ APPS: Final = Path(__file__).with_name("apps.toml")
 REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
 DEPLOYS: Final = Path(__file__).with_name("deploys.toml")
 GRACEFUL_STOPS: Final = Path(__file__).with_name("graceful_stops.toml")
-LIBRARY_TABLES: Final = (SUITE, LIBRARY_PROFILE, SIMULATOR, APPS, REFACTORINGS, DEPLOYS, GRACEFUL_STOPS)
+BUSY_NODES: Final = Path(__file__).with_name("busy_nodes.toml")
+LIBRARY_TABLES: Final = (
+    SUITE,
+    LIBRARY_PROFILE,
+    SIMULATOR,
+    APPS,
+    REFACTORINGS,
+    DEPLOYS,
+    GRACEFUL_STOPS,
+    BUSY_NODES,
+)
 """The tables whose mutants edit the library, rather than the tutorial's node."""
 
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")

@@ -1,0 +1,6 @@
+"""A property test of ACTOR-4: a busy node is slow, but loses nothing.
+
+Each seed runs a `casty.testing.Cluster` whose handlers block the event loop for up to 400 ms. Nobody stops and
+no link breaks. `plan` draws the handlers and the bursts of calls, and `run` makes the calls and checks that no
+connection has closed, and that every message was handled once and in order.
+"""
