@@ -457,6 +457,9 @@ class Connections:
     def frame_truncated(self, connection: Connection, what: str) -> None:
         logger.debug("%r: %s", connection, what)
 
+    def frames_were_slow(self) -> None:
+        pass  # a client's frames run no handlers, so they cannot add up to a long silence
+
     def peer_stalled(self, connection: Connection) -> None:
         logger.debug("%r has stopped reading", connection)
 

@@ -143,6 +143,24 @@ async def test_senders_keep_waiting_while_the_peer_confirms_what_was_sent(
         await waiting
 
 
+async def test_senders_keep_waiting_while_the_replies_of_the_peer_arrive() -> None:
+    """MSG-10: The peer stops reading while its replies queue up, which may be the asker's own fault."""
+    async with dialling() as (a, peer, _):
+        ref = a.ref("x", node="peer")
+        replies = asyncio.gather(*(ref.ask(b"", timeout=None) for _ in range(20)))
+        requests = [await peer.next_of(p.ASK_REQ) for _ in range(20)]
+        peer.stop_reading()
+        await ref.send(bytes(2 << 20))
+        waiting = asyncio.create_task(ref.send(b""))
+        for request in requests:
+            peer.say(p.ASK_RES, "", {"id": request.payload["id"], "value": None})
+            await asyncio.sleep(1)
+        await replies
+        assert not waiting.done()
+        peer.close()
+        await waiting
+
+
 @pytest.mark.event_loops
 @pytest.mark.extended
 async def test_blocked_event_loop_does_not_make_the_peer_count_as_stalled(
