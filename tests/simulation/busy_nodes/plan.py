@@ -50,6 +50,8 @@ class Plan:
     """The CPU time of a slow handler."""
     quick_messages: int
     """How many messages each actor handles in no time before it becomes slow."""
+    handlers_forward: bool
+    """Whether each handler also sends its message to another local actor."""
     busy_node: str
     """The node that receives most of the bursts."""
     bursts: list[Burst]
@@ -79,7 +81,8 @@ def draw_plan(random: Random) -> Plan:
 
     # A bounded mailbox could not absorb the flood of a member. That of a non-member waits in its own queue.
     flooders = [node for node in others if mailbox.size is None or node in NON_MEMBERS]
-    if random.random() < 0.2:
+    has_flood = random.random() < 0.2
+    if has_flood:
         bursts.append(Burst(random.choice(flooders), busy_node, "send", *FLOOD_SHAPE, delay_seconds=0))
 
     return Plan(
@@ -87,6 +90,8 @@ def draw_plan(random: Random) -> Plan:
         mailbox=mailbox,
         handler_seconds=random.choice([0, 0.002, 0.03, 0.12, 0.4, 0.4, 0.4]),
         quick_messages=random.choice([0, 0, random.randrange(100)]),
+        # While a handler is paused in `send`, messages can only join the excess, which a flood would fill.
+        handlers_forward=mailbox.when_full == "wait" and not has_flood and random.random() < 0.4,
         busy_node=busy_node,
         bursts=bursts,
     )

@@ -39,8 +39,13 @@ def run_seed(seed: int) -> list[str]:
     return run(main, seed=seed, timeout=RUN_SECONDS_MAX)
 
 
+class Sink(Actor[Message]):
+    async def receive(self, msg: Message, ctx: Context[Message]) -> None:
+        pass
+
+
 class Receiver(Actor[Message]):
-    """Records its messages, and blocks the event loop for some of them. It never awaits anything.
+    """Records its messages, and blocks the event loop for some of them. It awaits nothing but a `send`.
 
     Only the distributed instance gets a `key` and a `lease`.
     """
@@ -48,6 +53,9 @@ class Receiver(Actor[Message]):
     def __init__(self, key: str = "", lease: Lease | None = None, *, scenario: Scenario) -> None:
         self._scenario = scenario
         self._count = 0
+
+    async def on_start(self) -> None:
+        self._sink = await self.context.spawn(Sink)
 
     async def receive(self, msg: Message, ctx: Context[Message]) -> None:
         burst, number, payload = msg
@@ -57,6 +65,8 @@ class Receiver(Actor[Message]):
         self._count += 1
         self._scenario.handled[burst].append(number)
         ctx.reply(payload)
+        if plan.handlers_forward:
+            await self._sink.send(msg)
 
 
 class Scenario:
