@@ -69,7 +69,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$actors": {"watch": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
-    "$log": {"read": CLIENT, "apply_errors": MEMBER},
+    "$log": {"read": CLIENT, "apply_errors": MEMBER, "append": MEMBER},
     "$monitor": {"traffic": MEMBER, "failures": MEMBER},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},

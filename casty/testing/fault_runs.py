@@ -45,7 +45,7 @@ def run_with_faults(
 
     Several concurrent callers run `operation` in a loop while nodes are killed, restarted, paused and
     partitioned, leaders change, and disks slow down or fail. These guarantees are checked for every message
-    to a replicated actor and every `append_command`:
+    to a replicated actor and every `append_command`, forwarded or not:
 
     - It takes effect at most once, and in the order of the calls.
     - It has taken effect if the caller got a result, and never does after an error whose `effect` is "no".

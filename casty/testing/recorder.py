@@ -16,11 +16,13 @@ from weakref import WeakKeyDictionary
 
 from casty.base.addresses import is_reserved
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.errors import CastyError
-from casty.raft.events import Committed
+from casty.errors import CastyError, NotExecutedError
+from casty.raft.events import Committed, Reader
 from casty.raft.types import EntryKind
 from casty.raft_host.apply.backlog import Item
+from casty.raft_host.calls.forwarding import ForwardedCall
 from casty.raft_host.entries import is_batch
+from casty.raft_host.proposals import Done
 from casty.replicated.client import session
 from casty.replicated.execution.executor import Result
 from casty.replicated.protocol.requests import OK, SESSION_BYTES, OutcomeCallback, Response
@@ -61,6 +63,8 @@ class Recorder:
         """Messages by session id and sequence number. A message that outlives its session has several keys."""
         self.proposed: dict[tuple[int, bytes], list[Call]] = defaultdict(list)
         """The commands by their term and their bytes, in order."""
+        self.forwarded: dict[tuple[bytes, int], list[Call]] = {}
+        """The commands of each request to append, by the sender's boot id and the request's serial number."""
         self.queries: list[_Query] = []
 
     @property
@@ -82,6 +86,12 @@ class _NodeRecorder:
         self._parts = parts = parts_of(system)
         self._calls: WeakKeyDictionary[Any, Call] = WeakKeyDictionary()
         """The last call of each task."""
+        self._forwarded_calls: WeakKeyDictionary[object, Call] = WeakKeyDictionary()
+        """This node's forwarded calls, by the future for which each waits."""
+        self._received: Iterator[Call] = iter(())
+        """The rest of the commands in the request that this node is appending as the leader."""
+        self._proposing: Call | None = None
+        """The forwarded command that this node is proposing right now."""
         wrap(parts.replica_client.session, "begin", self._begin_message)
         wrap(parts.replica_client, "ask", partial(self._check_outcome, recorder.messages))
         wrap(parts.replica_client, "_query", self._query)
@@ -89,6 +99,11 @@ class _NodeRecorder:
         parts.engine.store.subscribe(self._record_batch)
         wrap(parts.raft_host.proposals, "propose", self._propose)
         wrap(parts.raft_host.proposals, "append", partial(self._check_outcome, recorder.commands))
+        wrap(parts.forwarder, "append", partial(self._check_outcome, recorder.commands))
+        wrap(parts.forwarder, "_enqueue", self._begin_forwarding)
+        wrap(parts.forwarder, "_send", self._send_forwarded)
+        wrap(parts.forwarded_commands, "_propose_all", self._receive_forwarded)
+        wrap(parts.forwarded_commands, "_propose", self._propose_forwarded)
         wrap(parts.raft_host.applier, "submit", self._submit)
         wrap(parts.barriers, "wait", self._pass_barrier)
 
@@ -158,12 +173,46 @@ class _NodeRecorder:
 
     # ------------------------------------------------------------------------------------------------ commands
 
-    def _propose(self, propose: Callable[..., None], data: bytes, done: object, batch: object = None) -> None:
+    def _propose(
+        self, propose: Callable[..., None], data: bytes, done: Done, batch: object = None, *others: object
+    ) -> None:
         if batch is None and (raft := self._parts.raft_host.raft) is not None:
-            call = self._recorder.commands.begin(self, f"{data!r:.100} on {self._name}")
-            self._calls[asyncio.current_task()] = call
-            self._recorder.proposed[raft.term, data].append(call)
-        propose(data, done, batch)
+            call = self._proposing
+            if call is None:
+                call = self._recorder.commands.begin(self, f"{data!r:.100} on {self._name}")
+                self._calls[asyncio.current_task()] = call
+            equal = self._recorder.proposed[raft.term, data]
+            equal.append(call)
+            if call is self._proposing:
+                done = partial(_end_forwarded_proposal, equal, call, done)
+        propose(data, done, batch, *others)
+
+    def _begin_forwarding(self, enqueue: Callable[[ForwardedCall], None], forwarded: ForwardedCall) -> None:
+        # Only forwarded calls are ordered among each other, so they count as a separate caller.
+        call = self._recorder.commands.begin(
+            self._parts.forwarder, f"{forwarded.data!r:.100} from {self._name}"
+        )
+        self._calls[asyncio.current_task()] = call
+        self._forwarded_calls[forwarded.committed] = call
+        enqueue(forwarded)
+
+    def _send_forwarded[T](self, send: Callable[..., T], serial: int, batch: list[ForwardedCall]) -> T:
+        calls = [self._forwarded_calls[forwarded.committed] for forwarded in batch]
+        self._recorder.forwarded[self._parts.node.identity.boot_id, serial] = calls
+        return send(serial, batch)
+
+    def _receive_forwarded[T](
+        self, propose: Callable[..., T], sender: Reader, serial: int, commands: object
+    ) -> T:
+        self._received = iter(self._recorder.forwarded.get((sender.boot_id, serial), ()))
+        return propose(sender, serial, commands)
+
+    def _propose_forwarded[T](self, propose: Callable[..., T], *arguments: object) -> T:
+        self._proposing = next(self._received, None)
+        try:
+            return propose(*arguments)
+        finally:
+            self._proposing = None
 
     def _submit(self, submit: Callable[[Item], None], item: Item) -> None:
         for index, entry in enumerate(item.entries, item.first_index) if isinstance(item, Committed) else ():
@@ -229,6 +278,13 @@ class _NodeRecorder:
             if (query.address, query.message) == (address, message):
                 query.seen[result.data] = max(self._revision, query.seen.get(result.data, 0))
         return result
+
+
+def _end_forwarded_proposal(equal: list[Call], call: Call, done: Done, error: CastyError | None) -> None:
+    """Forget a proposal that Raft has refused. Its call may be retried, and must not claim another's entry."""
+    if isinstance(error, NotExecutedError):
+        equal.remove(call)
+    done(error)
 
 
 def _successes_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:

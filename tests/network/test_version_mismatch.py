@@ -50,7 +50,7 @@ async def test_the_log_service_refuses_an_unknown_operation() -> None:
         before = new.commit_index
         answer = (await old.ask("$log", {"op": "execute", "machine": "$sessions"}))["value"]
         assert answer["code"] == "invalid"
-        assert "supports only 'read' and 'apply_errors', not 'execute'" in answer["text"]
+        assert "with their required fields, not 'execute'" in answer["text"]
         assert new.commit_index == before
 
 

@@ -54,15 +54,16 @@ class Account(ReplicatedActor[int | Sum]):
 class Agent(Actor[float | Sum]):
     """An actor that runs on a member and forwards a query, or appends a command with the given timeout."""
 
-    def __init__(self, system: DistributedActorSystem) -> None:
+    def __init__(self, system: DistributedActorSystem, *, forward: bool = False) -> None:
         self._system = system
+        self._forward = forward
 
     async def receive(self, msg: float | Sum, ctx: Context[float | Sum]) -> None:
         with contextlib.suppress(CastyError):
             if isinstance(msg, Sum):
                 await self._system.ref("account/a").ask(msg)
             else:
-                await self._system.append_command(1, timeout=msg)
+                await self._system.append_command(1, timeout=msg, forward=self._forward)
         ctx.reply(None)
 
 
@@ -81,6 +82,7 @@ async def prepare(system: DistributedActorSystem, value_of: Callable[[int], int]
     system.set_snapshot_callbacks(lambda: str(total).encode(), restore)
     system.replicate("account", Account)
     await system.spawn(lambda: Agent(system), name="agent")
+    await system.spawn(lambda: Agent(system, forward=True), name="forwarding agent")
 
 
 async def add(system: DistributedActorSystem, random: Random) -> None:
@@ -89,6 +91,11 @@ async def add(system: DistributedActorSystem, random: Random) -> None:
 
 async def append(system: DistributedActorSystem, random: Random) -> None:
     await system.ref("agent", node=system.leader_id or "n1").ask(random.choice((0.001, 5.0)))
+
+
+async def forward(system: DistributedActorSystem, random: Random) -> None:
+    agent = system.ref("forwarding agent", node=random.choice(("n1", "n2", "n3")))
+    await agent.ask(random.choice((0.001, 5.0)))
 
 
 async def add_and_query(system: DistributedActorSystem, random: Random) -> None:
@@ -100,7 +107,7 @@ async def use_all(system: DistributedActorSystem, random: Random) -> None:
     account = system.ref(f"account/{random.choice('abc')}")
     await account.send(random.choice((1, -1)))
     await account.ask(random.choice((1, Sum())), timeout=random.choice((0.003, 5.0)))
-    await random.choice((append, add_and_query))(system, random)
+    await random.choice((append, forward, add_and_query))(system, random)
 
 
 @pytest.mark.slow
@@ -146,10 +153,20 @@ def forget_last(sessions: Sessions, session: Session, serial: int, status: str, 
     session.last = 0
 
 
-def propose_twice(proposals: Proposals, data: bytes, done: Any, decoded: object = None) -> None:
-    propose(proposals, data, done, decoded)
+def propose_twice(proposals: Proposals, data: bytes, done: Any, decoded: object = None, *others: Any) -> None:
+    propose(proposals, data, done, decoded, *others)
     if decoded is None:
         propose(proposals, data, lambda error: None)
+
+
+def deny_effect(call: object, why: str) -> NotExecutedError:
+    return NotExecutedError(why)
+
+
+def confirm_at_once(
+    proposals: Proposals, command: object, seconds: object, on_commit: Any, done: object
+) -> None:
+    on_commit(1)
 
 
 async def first_index(*call: object) -> Index:
@@ -182,6 +199,9 @@ BUGS: list[tuple[str, object, Operation, str]] = [
     ),
     ("raft_host.proposals.Proposals.propose", propose_twice, append, "a call takes effect once"),
     ("raft_host.proposals.CommitUncertainError", NotExecutedError, append, "a refused call has no effect"),
+    ("raft_host.proposals.Proposals.propose", propose_twice, forward, "a call takes effect once"),
+    ("raft_host.calls.forwarding._uncertain", deny_effect, forward, "a refused call has no effect"),
+    ("raft_host.proposals.Proposals.submit", confirm_at_once, forward, "an acknowledged call is not lost"),
 ]
 
 

@@ -284,6 +284,8 @@ class Applier:
                 self._apply_batch(index, entry, proposal)
             elif entry.kind is EntryKind.COMMAND:
                 has_values = True
+                if proposal is not None and proposal.on_commit is not None:
+                    proposal.on_commit(index)
                 if proposal is not None and not self.is_active:
                     proposal.end(None)
             if self._has_ended:

@@ -22,11 +22,16 @@ PART_ENTRIES: Final = 512
 PART_BYTES: Final = 1 << 20
 """Limits on the entries applied before yielding to other tasks: a few milliseconds of work."""
 
+SWEEP_SIZE_MIN = 16
+
 type Item = Committed | Stored | Restored
 """A unit of work in a backlog. An empty `Committed` advances past the no-op entries before its index."""
 
 type ReadEntries = Callable[[Index, int], Awaitable[tuple[Entry, ...]]]
 """Reads log entries from storage, given the first index and a byte limit."""
+
+type OnCommit = Callable[[Index], None]
+"""Receives the index of a user command once it is committed, before it is applied."""
 
 
 class Proposal:
@@ -35,9 +40,12 @@ class Proposal:
     The `done` callback is called with None when the command is applied, or with an error if it fails.
     """
 
-    __slots__ = ("_done", "decoded")
+    __slots__ = ("_done", "decoded", "on_commit")
 
-    def __init__(self, done: Callable[[CastyError | None], None], decoded: Any = None) -> None:
+    def __init__(
+        self, done: Callable[[CastyError | None], None], decoded: Any = None, on_commit: OnCommit | None = None
+    ) -> None:
+        self.on_commit = on_commit
         self.decoded = decoded
         """The already decoded batch, which saves the leader from decoding and storing it a second time."""
         self._done: Callable[[CastyError | None], None] | None = done
@@ -205,6 +213,7 @@ class AppliedIndex:
     def __init__(self) -> None:
         self.value = Index(0)
         self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
+        self._sweep_size = SWEEP_SIZE_MIN
         self._ended: CastyError | None = None
 
     def advance(self, index: Index) -> None:
@@ -226,8 +235,15 @@ class AppliedIndex:
         elif self.value >= index:
             done.set_result(None)
         else:
+            self._forget_abandoned()
             self._waiting.append((index, done))
         return done
+
+    def _forget_abandoned(self) -> None:
+        """Now and then, drop the futures of callers that gave up, which pile up while nothing is applied."""
+        if len(self._waiting) >= self._sweep_size:
+            self._waiting = [(wanted, done) for wanted, done in self._waiting if not done.done()]
+            self._sweep_size = max(SWEEP_SIZE_MIN, 2 * len(self._waiting))
 
     def abort(self, error: CastyError) -> None:
         self._ended = self._ended or error

@@ -28,8 +28,8 @@ class LeaderRoute(ABC):
     def __init__(self, endpoint: Endpoint) -> None:
         self._observers: list[Callable[[NodeId], object]] = []
         self._endpoint = endpoint
-        self._asked: dict[asyncio.Timeout, NodeId] = {}
-        """Maps each in-flight request's timeout object to the node that the request was sent to."""
+        self._asked: dict[asyncio.Timeout, tuple[NodeId, float]] = {}
+        """Maps each in-flight request's timeout object to the node that was asked, and to its grace period."""
         self._paused: list[asyncio.Future[None]] = []
         self._timer = Timer(self._resume)
         self._ended: CastyError | None = None
@@ -63,18 +63,20 @@ class LeaderRoute(ABC):
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
         """Ask an actor on `leader`, without a timeout."""
 
-    async def ask(self, actor: str, message: object, deadline: float | None = None) -> object:
+    async def ask(
+        self, actor: str, message: object, deadline: float | None = None, *, grace_seconds: float = 0.0
+    ) -> object:
         """Ask an actor on the current leader, without retrying.
 
         Besides the errors of `ActorRef.ask`, this raises NotExecutedError if no leader is reachable,
         TimeoutError at `deadline` (event loop time), and CommitUncertainError if the leader changes before
-        replying.
+        replying. A former leader gets another `grace_seconds` to reply.
         """
         leader = self.require()
         scope = asyncio.timeout_at(deadline)
         try:
             async with scope:
-                self._asked[scope] = leader
+                self._asked[scope] = leader, grace_seconds
                 return await self._ask(leader, actor, message)
         except TimeoutError:
             if scope.when() == deadline:
@@ -130,9 +132,9 @@ class LeaderRoute(ABC):
             return
         for observer in self._observers:
             observer(leader)
-        for scope, asked in self._asked.items():
+        for scope, (asked, grace_seconds) in self._asked.items():
             if asked != leader and not scope.expired():
-                scope.reschedule(self._endpoint.loop.time())
+                scope.reschedule(self._endpoint.loop.time() + grace_seconds)
         self._resume()
 
 

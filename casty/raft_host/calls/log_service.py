@@ -1,4 +1,4 @@
-"""The protocol of `$log`, the actor through which the leader gives other nodes a read index (spec READ-1).
+"""The protocol of `$log`, the actor through which the leader gives read indexes and takes forwarded commands.
 
 This module also defines the error codes with which members answer failed requests.
 """

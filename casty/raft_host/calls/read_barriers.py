@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from casty.actor import Context
 from casty.base.containers import OrderedSet
@@ -15,13 +15,17 @@ from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError, ProtocolError, SerializationError
+from casty.network.connection import Connection
 from casty.node.node import Node
 from casty.raft.events import Reader
 from casty.raft.types import Index, NodeId, ServerId, StoreId, Term
+from casty.raft_host.calls.forwarded_commands import ForwardedCommands
 from casty.raft_host.calls.leader_route import LeaderRoute
 from casty.raft_host.calls.log_service import ACTOR, checked, refusal_of
 from casty.raft_host.host import RaftHost
+from casty.remote.messaging import RemoteAsker
 from casty.remote.service import Service
+from casty.runtime.context import MessageContext
 
 type Waiters = OrderedSet[asyncio.Future[None]]
 
@@ -140,16 +144,22 @@ def _end(waiters: Waiters, error: BaseException | None) -> None:
 
 
 class LogService(Service):
-    """The `$log` actor, which gives out read indexes (spec READ-5) and reports of apply errors (COMMIT-11)."""
+    """The `$log` actor, which serves read indexes, reports of apply errors, and forwarded commands.
 
-    def __init__(self, host: RaftHost) -> None:
+    The rules are READ-5, COMMIT-11 and COMMIT-12.
+    """
+
+    def __init__(self, host: RaftHost, forwarded: ForwardedCommands) -> None:
         super().__init__()
         self._host = host
+        self._forwarded = forwarded
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        self.reply_later(ctx, self._answer(msg))
+        asker = cast("MessageContext", ctx).asker
+        peer = asker.connection if isinstance(asker, RemoteAsker) else None
+        self.reply_later(ctx, self._answer(msg, peer))
 
-    async def _answer(self, message: dict[str, Any]) -> dict[str, Any]:
+    async def _answer(self, message: dict[str, Any], peer: Connection | None) -> dict[str, Any]:
         try:
             match message:
                 case {"op": "read", "reader": [str(node_id), bytes(store_id), bytes(boot_id), int(term)]}:
@@ -163,8 +173,11 @@ class LogService(Service):
                     if not applier.errors.is_comparable:
                         return {}
                     return applier.errors.report(after, min(last, applier.last_applied))._asdict()
+                case {"op": "append", "term": int(term), "serial": int(serial), "commands": [*commands]}:
+                    return {"outcomes": await self._forwarded.serve(peer, term, serial, commands)}
                 case _:
-                    what = f"{ACTOR} supports only 'read' and 'apply_errors', not {shown(message.get('op'))}"
+                    supported = "'read', 'apply_errors' and 'append' with their required fields"
+                    what = f"{ACTOR} supports only {supported}, not {shown(message.get('op'))}"
                     raise SerializationError(f"{what}; run compatible versions of Casty")
         except CastyError as error:
             return refusal_of(error)

@@ -210,9 +210,9 @@ def test_forgotten_errors_and_truncated_reports_are_not_differences() -> None:
     here = ApplyErrors(lambda: False)
     there = ApplyErrors(lambda: False)
     for index in range(1, last):
-        here.record(index)
-        there.record(index)
-    here.record(last)
+        here.record(index, ApplyError())
+        there.record(index, ApplyError())
+    here.record(last, ApplyError())
 
     report = there.report(0, last)
     assert (report.after, len(report.raised)) == (99, p.APPLY_ERRORS_MAX)
