@@ -78,7 +78,9 @@ class Forwarder:
     async def append(self, command: object, seconds: float | None) -> bool:
         """Append a command, and wait until it is applied here. Implements `append_command(forward=True)`."""
         node = self._node
-        await self._host.require_member(CALL)
+        await node.require_running(CALL)
+        if not node.options.member:  # a member that is still starting waits like one that knows no leader
+            raise RuntimeError(f"{CALL} requires a cluster member (member=True)")
         await self._host.applier.calls.wait_for_parent_callback(CALL)
         node.require_not_stopped(CALL)  # a call that began after `abort` would never end
         data = self._host.proposals.encode(command)
@@ -194,7 +196,7 @@ class Forwarder:
     async def _ask_leader(self, serial: int, commands: list[Command]) -> list[Outcome]:
         raft = self._host.raft
         if raft is None:
-            raise NotExecutedError("Raft has stopped on this node")
+            raise NotExecutedError("Raft is not running on this node")
         if self._host.proposals.leads:
             sender = Reader(raft.me, self._node.identity.boot_id, raft.term)
             return await self._local.append(sender, serial, commands)

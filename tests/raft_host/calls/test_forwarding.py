@@ -8,6 +8,7 @@ import json
 import weakref
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -24,7 +25,7 @@ from casty.base import _protocol as p
 from casty.raft_host.calls.read_barriers import LogService
 from casty.testing import Cluster
 from tests.cluster.harness import cluster as shared_loop_cluster
-from tests.cluster.harness import leader_of, others
+from tests.cluster.harness import leader_of, node, others
 from tests.raft_host.inside import core_of
 from tests.support.peers import peer_of
 
@@ -198,6 +199,18 @@ async def test_a_leader_without_the_operation_fails_the_call_at_once(
     (error,) = await logs.forward("a", timeout=None)
     assert isinstance(error, NotExecutedError)
     assert "upgrade every member" in str(error)
+
+
+async def test_a_call_waits_for_its_member_to_start(tmp_path: Path) -> None:
+    """[ACTOR-35]"""
+    applied: list[object] = []
+    system = node(size=1, persistence_dir=tmp_path)
+    system.set_apply_callback(applied.append)
+    early = asyncio.create_task(system.append_command("early", forward=True))
+    async with system:
+        assert await system.append_command("later", forward=True)
+        assert await early
+    assert applied == ["early", "later"]
 
 
 async def test_a_non_member_cannot_forward(logs: Logs) -> None:
