@@ -1,0 +1,52 @@
+"""A replay test: the current code must rebuild the state that the released code built from the same log.
+
+Run the test with `pytest kvstore_replay.py`. To record the log, run this file as a script at a release.
+"""
+
+import asyncio
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+import casty
+from kvstore import Store, write
+
+RECORDING = Path(__file__).with_name("kvstore_log.zip")
+
+
+def describe(store: Store) -> str:
+    return json.dumps({"values": store.values, "results": store.results}, indent=2)
+
+
+async def record(folder: Path) -> None:
+    store = Store()
+    async with casty.embedded(folder / "log", store.attach) as system:
+        await write(system, store, action="put", key="size", value="small")
+        await system.create_snapshot()
+        # Only the commands after the snapshot are replayed, so every kind of command must appear below.
+        await write(system, store, action="put", key="color", value="red")
+        await write(system, store, action="cas", key="color", expected="red", value="green")
+        await write(system, store, action="cas", key="color", expected="red", value="blue")
+        duplicate = {"id": "1", "start_index": 0, "action": "put", "key": "shape", "value": "round"}
+        await system.append_command(duplicate, forward=True)
+        await write(system, store, action="put", key="shape", value="square")
+        await system.append_command(duplicate, forward=True)
+    (folder / "state.json").write_text(describe(store))
+
+
+async def replay(folder: Path) -> str:
+    store = Store()
+    async with casty.embedded(folder / "log", store.attach):
+        return describe(store)
+
+
+def test_the_released_log_gives_the_same_state(tmp_path: Path) -> None:
+    shutil.unpack_archive(RECORDING, tmp_path)
+    assert asyncio.run(replay(tmp_path)) == (tmp_path / "state.json").read_text()
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(record(Path(temporary)))
+        shutil.make_archive(str(RECORDING.with_suffix("")), "zip", temporary)
