@@ -17,6 +17,7 @@ from casty.base import _protocol as p
 from casty.base.containers import OrderedSet
 from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import fail, resolve
+from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import (
     ApplyError,
@@ -35,6 +36,8 @@ from casty.raft_host.calls.log_service import ACTOR, ERRORS, checked
 from casty.raft_host.host import RaftHost
 from casty.raft_host.proposals import RETRY_ADVICE
 from casty.serialization.packing import is_array
+
+logger = logger_of(__name__)
 
 CALL: Final = "append_command(forward=True)"
 
@@ -106,7 +109,9 @@ class Forwarder:
         if call.apply_error is not None:
             raise call.apply_error
         if not self._host.applier.errors.is_known(index):
-            raise _uncertain(call, "this member restored a snapshot instead of applying the command")
+            raise _uncertain(
+                call, "this member has no result for the command, usually because it restored a snapshot"
+            )
         return True
 
     def abort(self, error: CastyError) -> None:
@@ -120,11 +125,14 @@ class Forwarder:
 
     def _timeout_error(self, call: ForwardedCall, seconds: float | None) -> CastyError:
         if call.effect == "no":
-            why = self._route.problem() or self._last_refusal or "it has not answered an earlier request"
+            why = self._route.problem() or self._last_refusal or "earlier commands are not committed yet"
             return NotExecutedError(
                 f"no leader took the command within {seconds:g} s, so nothing was appended: {why}"
             )
-        text = f"the command was not committed and applied on this member within {seconds:g} s"
+        if call.effect == "yes":
+            text = f"this member has not applied the command within {seconds:g} s"
+        else:
+            text = f"the leader has not confirmed the command within {seconds:g} s"
         return _uncertain(call, self._host.applier.monitor.explain(text))
 
     def _on_apply_error(self, index: int, error: ApplyError) -> None:
@@ -179,18 +187,19 @@ class Forwarder:
             commands.append((call.data, None if call.deadline is None else max(0.0, call.deadline - now)))
         try:
             outcomes = await self._ask_leader(serial, commands)
-        except SerializationError:  # the answer to an unknown operation (spec READ-5)
+        except SerializationError as error:  # the answer to an unknown operation (spec READ-5)
             text = (
                 "the leader does not support forward=True, so nothing was appended; upgrade every member to "
-                "Casty 1.6 or later, or call append_command on the leader without forward"
+                f"Casty 1.6 or later, or call append_command on the leader without forward. It said: {error}"
             )
             return [NotExecutedError(text) for _ in batch]
         except CastyError as error:
             if error.effect != "no":
-                return [CommitUncertainError(str(error)) for _ in batch]
+                logger.debug("the leader did not answer a request to append: %s", error)
+                return [CommitUncertainError("the leader was lost before it answered") for _ in batch]
             self._last_refusal = str(error)
             return [None] * len(batch)
-        self._last_refusal = "it is starting, or transferring its leadership" if None in outcomes else ""
+        self._last_refusal = "the leader is starting, or is being replaced" if None in outcomes else ""
         return outcomes
 
     async def _ask_leader(self, serial: int, commands: list[Command]) -> list[Outcome]:
@@ -259,4 +268,4 @@ def _malformed(answer: object) -> ProtocolError:
 def _uncertain(call: ForwardedCall, why: str) -> CommitUncertainError:
     if call.effect == "yes":
         return CommitUncertainError(f"{why}; the command is committed, so do not retry it").with_effect("yes")
-    return CommitUncertainError(f"{why}; the command may still be applied; {RETRY_ADVICE}")
+    return CommitUncertainError(f"{why}; the outcome is unknown, and {RETRY_ADVICE}")
