@@ -25,7 +25,8 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
   clock jumps. `archive_owners` loses all disks, takes the archive over, rightly or not, and runs a
   `copied_cluster` beside production. After each event, `archive_restores` restores to random times and indexes.
   About one seed in ten is devoted to the archive (`--only-with archive`).
-- `application` has the apply callback, a singleton and ordinary actors.
+- `application` has the apply callback, a singleton and ordinary actors. In about one seed in seven, every
+  member also appends commands with `forward=True` (`--only-with forwarding`).
 
 Every seed has members and non-member nodes. Even seeds without rooms, articles or an archive also have
 clients made by `casty.connect`, which are called light clients here. `casty.testing.history` checks messages,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from casty import CastyError, CommitUncertainError, OverloadedError
 from casty.cluster.parts import Parts
 from casty.raft.types import ClusterId
+from casty.raft_host.apply.backlog import OnCommit
 from casty.raft_host.proposals import Done as Applied
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
@@ -134,12 +135,17 @@ class EngineHooks(PipelineObserver):
             self._last_run = None
 
     def _propose(
-        self, propose: Callable[..., None], data: bytes, done: Applied, batch: Batch | None = None
+        self,
+        propose: Callable[..., None],
+        data: bytes,
+        done: Applied,
+        batch: Batch | None = None,
+        on_commit: OnCommit | None = None,
     ) -> None:
         if batch is not None:
             self._record_proposal(batch)
         if batch is None or (meanwhile := self._on_refusal) is None:
-            propose(data, done, batch)
+            propose(data, done, batch, on_commit)
             return
         self._on_refusal = None
         self._world.counts["batches refused"] += 1

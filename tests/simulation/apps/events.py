@@ -38,7 +38,7 @@ from tests.simulation.apps.busy_actors import busy_actors
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.overload import overload
-from tests.simulation.apps.workloads import burst, echo
+from tests.simulation.apps.workloads import burst, echo, start_commands
 from tests.simulation.apps.world import EPOCH, World
 
 YEAR_SECONDS = 365 * 86_400.0
@@ -285,6 +285,11 @@ def deaf_leader(world: World) -> None:
     """Drop all traffic from the followers to the leader, so that its successor commits its entries."""
     leader = world.leader or world.members[0]
     links = [(host.address, leader.address) for host in world.members if host is not leader]
+    if "forwarding" in world.plan.work:
+        # Let requests reach the leader just before the cut. It appends them, but cannot report a commit.
+        for node in world.running(world.members):
+            node.start_user(_forward_commands, f"forward at {world.clock.now}")
+        world.wait(world.plan.latency[1])
     for link in links:
         world.network.cut(*link)
     _start_burst(world, [leader])
@@ -293,8 +298,12 @@ def deaf_leader(world: World) -> None:
         world.network.heal(*link)
 
 
+async def _forward_commands(node: Node, rng: Random) -> None:
+    start_commands(node, rng, forward=True)
+
+
 async def _append_if_possible(node: Node) -> None:
-    if node.may_append:
+    if node.uses_commands and node.started.is_leader:
         await node.append(5.0)
 
 

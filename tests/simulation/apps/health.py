@@ -111,12 +111,25 @@ def _is_about_peers(record: logging.LogRecord) -> bool:
 
 
 def require_service(world: World, hosts: list[Host] | None = None) -> None:
-    """Stop the faults, and require that every host gets a reply, members can read, and the leader appends."""
+    """Stop the faults, and require that every host gets a reply, and that members can read and append."""
     world.stop_faults()
     for host in hosts or world.clients + world.members:
         world.retry_on("a healed cluster serves", host, Node.probe)
     if hosts is None and "callback" in world.used_features:
         world.retry_on_leader("a healed cluster accepts commands", lambda node: node.append(2.0))
+        if "forwarding" in world.plan.work:
+            _require_forwarding(world)
+
+
+def _require_forwarding(world: World) -> None:
+    """Require that every member can forward a command, and that those reported as committed are applied."""
+    committed = world.committed_calls
+    world.committed_calls = []
+    for host in world.members:
+        world.retry_on("a healed cluster forwards commands", host, lambda node: node.append(2.0, forward=True))
+    # Each member has just applied a command that follows these in the log.
+    for call in committed:
+        world.commands.end(call, None)
 
 
 def require_singleton(world: World, hosts: list[Host]) -> None:

@@ -8,7 +8,16 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from casty import ActorRef, ApplyError, CastyError, Client, DistributedActorSystem, NotExecutedError, connect
+from casty import (
+    ActorRef,
+    ApplyError,
+    CastyError,
+    Client,
+    CommitUncertainError,
+    DistributedActorSystem,
+    NotExecutedError,
+    connect,
+)
 from casty.testing.history import Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
@@ -230,31 +239,48 @@ class Node(Program):
 
     # ---------------------------------------------------------------------------------------------------- calls
 
-    async def append(self, timeout: float, feature: str = "", *, is_refused: bool = False) -> None:
-        """Append a command for the ledger and check the outcome. Raise `NotExecutedError` on a follower."""
+    async def append(
+        self, timeout: float, feature: str = "", *, is_refused: bool = False, forward: bool = False
+    ) -> None:
+        """Append a command for the ledger and check the outcome.
+
+        Without `forward`, raise `NotExecutedError` on a follower.
+        """
         world = self.world
         began = self.world.clock.now
-        call = world.commands.begin(self.process, f"on {self.name} at {began:.4f}")
+        kind = "forward" if forward else "append"
+        # A process's forwarded calls are not ordered relative to its others, so they count as another caller's.
+        call = world.commands.begin((self.process, kind), f"{kind} on {self.name} at {began:.4f}")
         command = self.command(call.number, feature, is_refused=is_refused)
         try:
             is_appended = await self.check_timeout(
-                str(call), self.started.append_command(command, timeout=timeout), timeout
+                str(call), self.started.append_command(command, timeout=timeout, forward=forward), timeout
             )
         except CastyError as error:
-            world.counts[f"append: {type(error).__name__}"] += 1
-            world.commands.end(call, error)
-            if not (is_refused and isinstance(error, ApplyError)):
+            world.counts[f"{kind}: {type(error).__name__}"] += 1
+            if forward and isinstance(error, CommitUncertainError) and error.effect == "yes":
+                world.committed_calls.append(call)  # no member may have applied it yet
+            else:
+                world.commands.end(call, error)
+            if is_refused and isinstance(error, ApplyError):
+                self._check_applied_here(call)
+            else:
                 self.check_failure(str(call), error, began, timeout, is_plain=not feature)
             raise
-        world.counts[f"append: {is_appended}"] += 1
+        world.counts[f"{kind}: {is_appended}"] += 1
         if not is_appended:
+            if forward:
+                world.violate("a forwarded call never returns False", str(call))
             world.commands.refuse(call, "False")
             raise NotExecutedError(f"{self.name} does not lead")
         world.commands.end(call, None)
         if is_refused:
             world.violate("the caller gets the error of the callback", f"{call} returned True")
+        self._check_applied_here(call)
+
+    def _check_applied_here(self, call: Call) -> None:
         if self.ledger is None or self.ledger.index < (call.index or 0):
-            world.violate("a command is applied before its call returns", str(call))
+            self.world.violate("a command is applied before its call returns", str(call))
 
     def command(self, number: int, feature: str = "", *, is_refused: bool = False) -> Put:
         if feature == "type":
@@ -264,9 +290,9 @@ class Node(Program):
         return Put(number, is_refused)
 
     @property
-    def may_append(self) -> bool:
-        """Whether this node is the leader and the application has started to use commands."""
-        return self.ledger is not None and "callback" in self.world.used_features and self.started.is_leader
+    def uses_commands(self) -> bool:
+        """Whether this node has an apply callback and the application has started to use commands."""
+        return self.ledger is not None and "callback" in self.world.used_features
 
     def check_failure(
         self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool

@@ -14,7 +14,7 @@ SESSIONS_MAX = 1024
 """The lowest limit that SESSION-4 allows, which makes filling the table cheaper."""
 
 USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "watches", "echoes", "changes")
-"""The names in `workloads.USERS`, except "rooms" and "articles", which have their own seeds."""
+"""The names in `workloads.USERS`, except "forwarding", "rooms" and "articles", which have their own seeds."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
 """Optional features that vary the calls that the workloads make."""
 FREQUENT = ("changes", "transactions", "keys", "jobs")
@@ -27,6 +27,10 @@ HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
 BUSY_SEED = 1
 """The seeds with this remainder modulo `BUSY_PERIOD` end with a backlog of messages that take CPU time."""
 BUSY_PERIOD = 5
+
+FORWARDING_SEED = 3
+"""In the seeds with this remainder modulo `FORWARDING_PERIOD`, every member appends with `forward=True`."""
+FORWARDING_PERIOD = 5
 
 ROOM_SEEDS = (7, 12)
 """The seeds with these remainders modulo `ROOM_PERIOD` simulate distributed actors, and little else."""
@@ -161,7 +165,7 @@ EVENTS = (
     *HOSTILE_WITH_DISKS,
 )
 SETUPS = ("light clients", "follower reads", "firewalls", "late callback", "paging", "archive")
-PARTS = tuple(dict.fromkeys((*USERS, "rooms", "articles", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
+PARTS = tuple(dict.fromkeys((*USERS, "forwarding", "rooms", "articles", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
 
@@ -328,6 +332,8 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
             plan = replace(plan, paging=paging)
     if seed % BUSY_PERIOD == BUSY_SEED:
         rounds.append(Round("busy actors", ()))
+    if seed % FORWARDING_PERIOD == FORWARDING_SEED and "forwarding" not in without:
+        plan = replace(plan, work=(*plan.work, "forwarding"))
     if seed % ROOM_PERIOD in ROOM_SEEDS and "rooms" not in without:
         plan = replace(
             plan,

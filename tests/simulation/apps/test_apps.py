@@ -30,8 +30,11 @@ def test_clients_get_what_is_guaranteed(seed: int) -> None:
     if outcome.failure is not None:
         replay = f"replay it with: tools/simulate.py apps {seed}"
         pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
+    drawn = plan.draw_plan(seed)
     assert outcome.counts["runs with effect"] > 0
-    assert outcome.counts["commands committed"] > 0 or not plan.draw_plan(seed).has_callback
+    assert outcome.counts["commands committed"] > 0 or not drawn.has_callback
+    if "forwarding" in drawn.work and drawn.has_callback:
+        assert outcome.counts["forward: True"] > 0
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from casty import CastyError, DistributedActorSystem, StorageError, UnusableStorageError
 from casty.base.sorted_map import SortedMap
-from casty.testing.history import History
+from casty.testing.history import Call, History
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers
 from casty.testing.sim.faults import RESTART_SECONDS, Faults
@@ -141,6 +141,8 @@ class World(Computers[Node]):
         self.history = History()
         """The history of the orders sent to accounts."""
         self.commands = History()
+        self.committed_calls: list[Call] = []
+        """The forwarded calls that failed with the assurance that their commands are committed."""
         self.bank = BankModel(self.history)
         self.deliveries = Deliveries(self)
         self.rooms = Rooms(self)
@@ -393,6 +395,7 @@ class World(Computers[Node]):
     def go_back(self, index: int, revision: bytes) -> None:
         """Rewind the models for a new cluster with the commands up to `index` and batches up to `revision`."""
         self.commands.go_back(index)
+        self.committed_calls.clear()
         self.bank.go_back(revision)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.loses_sessions_until = math.inf
