@@ -65,7 +65,12 @@ GROUPS: Final = {
         Operation("models", seconds=0.3, setup="echo"),
         Operation("validators", seconds=0.3, setup="echo"),
     ),
-    "log": (Operation("append", seconds=0.2), Operation("append", 64, seconds=0.2)),
+    "log": (
+        Operation("append", seconds=0.2),
+        Operation("append", 64, seconds=0.2),
+        Operation("forward", seconds=0.2),
+        Operation("forward", 64, seconds=0.2),
+    ),
 }
 
 

@@ -59,7 +59,7 @@ ETCD: Final = System(
     "grpcio uvloop",
     "etcd",
     unsupported=("add_by_clients",),
-    note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader",
+    note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader unless stated",
     client_note="a put stands for an increment; a query is a linearizable range",
 )
 POSTGRES: Final = System(
@@ -119,6 +119,7 @@ PEERS: Final = (
         "pysyncobj",
         ("log",),
         "pysyncobj",
+        unsupported=("forward",),
         note="keeps its log in memory and does not sync",
     ),
     System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
@@ -177,6 +178,13 @@ def is_identical(checkout: Path) -> bool:
         for root in (ROOT, checkout)
     )
     return ours == theirs
+
+
+def unsupported_workloads(checkout: Path) -> tuple[str, ...]:
+    """Return the workloads that another checkout's library is too old to run."""
+    if (checkout / "casty" / "raft_host" / "calls" / "forwarding.py").is_file():
+        return ()
+    return ("forward",)  # a release before 1.6
 
 
 def uses_accelerator(checkout: Path) -> bool:

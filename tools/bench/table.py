@@ -26,6 +26,7 @@ TITLES: Final = {
     ("remote", "models"): "echo 200 pydantic models",
     ("remote", "validators"): "echo 40 validated invoices",
     ("log", "append"): "append_command",
+    ("log", "forward"): "append from a follower",
     ("tpcc", "mix"): "TPC-C mix",
 }
 

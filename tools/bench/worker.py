@@ -156,6 +156,18 @@ class Cluster:
             await asyncio.sleep(0.1)
 
 
+@dataclass
+class Dispatcher:
+    """Passes each request to the target that runs its workload."""
+
+    targets: Mapping[str, Measurable]
+    """The targets, by the name of the workload."""
+    ready: str = "ready"
+
+    async def measure(self, request: Request) -> Sample | None:
+        return await self.targets[request["work"]].measure(request)
+
+
 async def ask(child: Child, request: Request) -> Sample | None:
     """Send a measurement request to a worker process and return its sample. Raise RuntimeError if it fails."""
     answer = await child.command(json.dumps(request))

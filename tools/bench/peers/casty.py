@@ -23,7 +23,20 @@ from bench.payloads import (
     make_statement,
     make_users,
 )
-from bench.worker import TIMEOUT_SECONDS, Cluster, Options, Roles, Worker, ask, repeated, start_worker
+from bench.worker import (
+    TIMEOUT_SECONDS,
+    Cluster,
+    CpuTimes,
+    Dispatcher,
+    Options,
+    Roles,
+    Sample,
+    Worker,
+    ask,
+    repeated,
+    start_worker,
+)
+from bench.worker import Request as WorkRequest
 from casty import (
     TLS,
     Actor,
@@ -298,10 +311,27 @@ async def echo_server(options: Options) -> AsyncIterator[Worker]:
         yield Worker(ready=str(node.listen))
 
 
+@dataclass
+class Follower:
+    """A benchmark target that runs workloads on one follower, and adds the other members' CPU time."""
+
+    members: list[Child]
+    ready: str = "ready"
+
+    async def measure(self, request: WorkRequest) -> Sample | None:
+        roles = await roles_of(self.members)
+        caller, *others = (each for each in self.members if each.pid in roles["follower"])
+        cpu = CpuTimes({"leader": roles["leader"], "follower": [each.pid for each in others]})
+        sample = await ask(caller, request)
+        if sample is not None:
+            sample["cpu"] |= cpu.spent()
+        return sample
+
+
 @asynccontextmanager
-async def log(options: Options) -> AsyncIterator[Cluster]:
+async def log(options: Options) -> AsyncIterator[Dispatcher]:
     async with cluster("member", options) as members:
-        yield Cluster(members)
+        yield Dispatcher({"append": Cluster(members), "forward": Follower(members)})
 
 
 @asynccontextmanager
@@ -329,7 +359,7 @@ def node_of(options: Options, number: int, seeds: list[str], folder: str) -> Dis
 
 
 @asynccontextmanager
-async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterator[Worker]:
+async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterator[Dispatcher]:
     command = options["command"]
     with tempfile.TemporaryDirectory() as folder:
         async with node_of(options, number, seeds, folder) as node:
@@ -340,8 +370,18 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
                     if not await node.append_command(command):
                         raise RuntimeError("leadership was lost")
 
-            yield Worker(
-                {"append": append}, ready=str(node.listen), role="leader", is_leader=lambda: node.is_leader
+            async def forward(count: int) -> None:
+                for _ in range(count):
+                    await node.append_command(command, forward=True)
+
+            as_leader = Worker(
+                {"append": append, "lead": lambda _: asyncio.sleep(0)},
+                role="leader",
+                is_leader=lambda: node.is_leader,
+            )
+            as_follower = Worker({"forward": forward})
+            yield Dispatcher(
+                {"append": as_leader, "lead": as_leader, "forward": as_follower}, ready=str(node.listen)
             )
 
 

@@ -1,4 +1,4 @@
-"""The benchmark adapter for etcd, with a client that calls the leader over gRPC."""
+"""The benchmark adapter for etcd, with a client that calls it over gRPC."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ import json
 import tempfile
 import urllib.request
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from typing import Any
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Any, Final
 
 import grpc
 
 from bench.counters import KEYS, Counters
 from bench.worker import Options, Roles, Worker, free_ports, repeated
+
+PUT: Final = "/etcdserverpb.KV/Put"
+RANGE: Final = "/etcdserverpb.KV/Range"
 
 
 @asynccontextmanager
@@ -23,7 +26,9 @@ async def client(options: Options) -> AsyncIterator[Counters]:
     """
     gets = [field(1, f"c/k{key}") for key in range(KEYS)]
     puts = [get + field(2, "1") for get in gets]
-    async with connected(options) as (call_put, call_range, roles):
+    async with connected(options) as (leader, _, roles):
+        call_put = leader.unary_unary(PUT)
+        call_range = leader.unary_unary(RANGE)
 
         async def read(key: int) -> int:
             version: int = value_of(value_of(await call_range(gets[key]), 2), 4)  # RangeResponse.kvs.version
@@ -40,26 +45,30 @@ async def log(options: Options) -> AsyncIterator[Worker]:
     key = options["command"]["key"]
     value = options["command"]["value"]
     put = field(1, key) + field(2, value)
-    async with connected(options) as (call_put, _, roles):
-        yield Worker({"append": repeated(lambda: call_put(put))}, others=roles, role="client")
+    async with connected(options) as (leader, followers, roles):
+        put_on_leader = leader.unary_unary(PUT)
+        workloads = {"append": repeated(lambda: put_on_leader(put))}
+        if followers:
+            put_on_follower = followers[0].unary_unary(PUT)
+            workloads["forward"] = repeated(lambda: put_on_follower(put))
+        yield Worker(workloads, others=roles, role="client")
 
 
 @asynccontextmanager
-async def connected(options: Options) -> AsyncIterator[tuple[Any, Any, Roles]]:
-    """Run an etcd cluster, and yield its leader's Put and Range calls and the servers' process ids by role.
+async def connected(options: Options) -> AsyncIterator[tuple[Any, list[Any], Roles]]:
+    """Run an etcd cluster, and yield gRPC channels to its leader and followers, and the process ids by role.
 
-    Both calls take and return serialized Protocol Buffers messages.
+    Calls on these channels take and return serialized Protocol Buffers messages.
     """
     ports = free_ports(options["nodes"])
-    async with servers(ports) as pids:
+    async with servers(ports) as pids, AsyncExitStack() as stack:
         leader = await asyncio.to_thread(find_leader, ports)
         roles = {"leader": [pids.pop(leader)], "follower": pids}
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{ports[leader]}") as channel:
-            yield (
-                channel.unary_unary("/etcdserverpb.KV/Put"),
-                channel.unary_unary("/etcdserverpb.KV/Range"),
-                roles,
-            )
+        channels = [
+            await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{port}")) for port in ports
+        ]
+        leader_channel = channels.pop(leader)
+        yield leader_channel, channels, roles
 
 
 def value_of(message: bytes, wanted: int) -> Any:
