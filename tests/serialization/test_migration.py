@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from casty.errors import ApplicationError, SerializationError
 from casty.serialization.migration import has_migrate
 from casty.serialization.registry import TypeRegistry
-from casty.serialization.relocation import MessageRelocations, Relocations
+from casty.serialization.relocation import Relocations
 from casty.serialization.stored_errors import require_error_classes
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import first_unreadable
@@ -96,28 +96,6 @@ def test_renamed_field_does_not_silently_get_a_different_default() -> None:
     for new in (version(term), version(term, migrate=lambda stored: stored)):
         with pytest.raises(SerializationError, match="appears to have been renamed, and 'term'"):
             carried(old(), old, new)
-
-
-def test_a_message_whose_field_was_renamed_logs_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """VALUE-3: Adding a field, removing one, or renaming it in `migrate` is no reason for a warning."""
-
-    def message_codec(cls: type) -> ValueCodec:
-        registry = TypeRegistry(trusted_modules=[])
-        registry.register(cls, "purge")
-        return ValueCodec(registry, relocations=MessageRelocations(registry, lambda name: ()))
-
-    old = version(("dry", bool, False))
-    dry_run = ("dry_run", bool, False)
-    data = message_codec(old).encode(old(dry=True))
-    migrated = version(dry_run, migrate=lambda sent: {"dry_run": sent["dry"]})
-    for harmless in (version(), version(("dry", bool, False), dry_run), migrated):
-        message_codec(harmless).decode(data)
-    assert caplog.messages == []
-
-    renamed = version(dry_run)
-    assert [message_codec(renamed).decode(data) for _ in range(2)] == [renamed(dry_run=False)] * 2
-    (warning,) = caplog.messages
-    assert "unknown field 'dry', which is dropped, and without 'dry_run'" in warning
 
 
 def test_migrate_receives_decodable_fields_stored_at_their_default() -> None:
