@@ -154,6 +154,30 @@ with signals.handled_by(lambda: print("told", flush=True)):
 """
 
 
+SIGNAL_DURING_FORK = """
+import os, signal
+
+# Hooks run in the order of their registration, so this signal arrives before Casty resets its handler.
+os.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), signal.SIGTERM))
+from casty.cli.node import signals
+
+with signals.handled_by(lambda: None):
+    child = os.fork()
+    if child == 0:
+        os._exit(3)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+@pytest.mark.platforms("linux", "darwin", reason="needs fork")
+def test_a_forked_child_that_is_terminated_at_once_stops() -> None:
+    """[ACTOR-39]"""
+    result = subprocess.run(
+        [sys.executable, "-c", SIGNAL_DURING_FORK], capture_output=True, text=True, check=True
+    )
+    assert result.stdout == "-15\n"
+
+
 @pytest.mark.platforms("linux", "darwin", reason="needs fork")
 def test_a_signal_stops_a_forked_child_like_any_process() -> None:
     """[ACTOR-39] A forked child gets the default signal handlers, so that a process pool can stop

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
+
+from casty.base.forked_signals import ParentOnlyHandler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ NUMBERS = (*TERMINATION, signal.SIGINT)
 def exit_on_signal() -> None:
     """Make SIGTERM and SIGINT exit the process immediately, except inside a `handled_by` block."""
     for number in NUMBERS:
-        signal.signal(number, _exit_process)  # noqa: TID251
+        signal.signal(number, _Handler(_exit_process))  # noqa: TID251
 
 
 def handled_by(callback: Callable[[], object]) -> _HandlerScope:
@@ -55,7 +56,7 @@ class _HandlerScope:
             signal.signal(number, signal.SIG_DFL if former is None else former)  # noqa: TID251
 
 
-class _Handler:
+class _Handler(ParentOnlyHandler):
     def __init__(self, callback: Callable[[], object]) -> None:
         self._callback = callback
 
@@ -63,20 +64,5 @@ class _Handler:
         self._callback()
 
 
-def _exit_process(number: int, frame: Any) -> None:
+def _exit_process() -> None:
     os._exit(0)  # an exception could be swallowed; nothing needs to be flushed
-
-
-def _restore_default_handlers() -> None:
-    """Restore the default handlers in a forked child, which is not a node."""
-    for number in NUMBERS:
-        handler = signal.getsignal(number)
-        if handler is _exit_process or isinstance(handler, _Handler):
-            if number == signal.SIGINT:
-                signal.signal(number, signal.default_int_handler)  # noqa: TID251
-            else:
-                signal.signal(number, signal.SIG_DFL)  # noqa: TID251
-
-
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_restore_default_handlers)  # noqa: TID251
