@@ -12,6 +12,7 @@ from typing import Final
 from zlib import crc32
 
 from casty.base import platform
+from casty.base.exceptions import is_shortage
 from casty.base.logs import logger_of
 from casty.raft.types import Snapshot
 from casty.storage import snapshots
@@ -118,7 +119,10 @@ class Scrubber:
             return None if self._ended.is_set() else verify(name)
         except FileNotFoundError:
             return "the file is missing"
-        except OSError as error:
+        except (OSError, MemoryError) as error:
+            if is_shortage(error):
+                logger.warning("%s was not checked, and will be in the next pass: %r", name, error)
+                return None
             return f"cannot be read: {error}"
 
     def _segment(self, end: int, name: str) -> str | None:

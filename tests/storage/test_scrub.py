@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import threading
 from collections.abc import Callable, Iterator
+from itertools import chain, repeat
 from pathlib import Path
 from queue import Queue
+from unittest.mock import Mock
 
 import pytest
 
 from casty.base.disk import Disk, Sizes
 from casty.raft.types import Snapshot
+from casty.storage.directory import Directory
 from casty.storage.files import FileStorage
 from casty.storage.records import scan
 from tests.storage.histories import ME, append, commands, compact
@@ -124,6 +128,19 @@ def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> N
     for _ in range(2):
         snapshot, why = reports.get(timeout=20)
         assert (snapshot.last_included_index, "corrupt: 5000 bytes with checksum" in why) == (3, True)
+
+
+def test_a_shortage_of_descriptors_or_memory_is_not_damage(
+    store: FileStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[STORE-28] The check goes on, and still reports an I/O error."""
+    shortages = [OSError(number, "none left") for number in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)]
+    failures = chain([*shortages, MemoryError()] * 5, repeat(OSError(errno.EIO, "bad sector")))
+    monkeypatch.setattr(Directory, "read_uncached", Mock(side_effect=failures))
+    reports: Queue[str] = Queue()
+    store.scrub(FAST, lambda snapshot, why: reports.put(why), pause_seconds=0.001)
+    assert "bad sector" in reports.get(timeout=20)
+    assert "none left" not in str(store.damage)
 
 
 def test_scrub_rate_scales_with_the_snapshot_size(

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from zlib import crc32
 
+from casty.base.exceptions import is_shortage
 from casty.base.futures import resolve
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -117,8 +118,13 @@ class SnapshotLoader:
             data = await run_in_thread(self._read_verified, load)
         except StorageError:
             return  # the storage is closed
-        except (OSError, ValueError) as error:
-            await self._replace(load.snapshot, str(error))
+        except (OSError, ValueError, MemoryError) as error:
+            if is_shortage(error):
+                text = f"sending the snapshot to {load.to.node_id} failed, and will be retried: {error!r}"
+                self._log.warning(text, key=("snapshot shortage",))
+                await asyncio.sleep(self._node.options.election_timeout)  # the transfer restarts at once
+            else:
+                await self._replace(load.snapshot, str(error))
         self._loop.post(ChunkLoaded(load, data))
 
     def _read_verified(self, load: LoadChunk) -> bytes:

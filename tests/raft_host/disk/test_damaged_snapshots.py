@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from collections.abc import Callable
 from functools import partialmethod
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -58,6 +60,27 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
             await until(lambda: cart.state and cart.state == carts[leader].state)
         assert [line for line in caplog.messages if "the snapshot up to entry" in line and "damaged" in line]
         assert node_of(leader).failure.error is None
+
+
+@pytest.mark.parametrize("shortage", [OSError(errno.EMFILE, "Too many open files"), MemoryError()], ids=repr)
+async def test_a_shortage_during_a_transfer_is_not_damage(
+    tmp_path: Path, shortage: Exception, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(each=durable(tmp_path)) as nodes:
+        carts = {each: Cart(each) for each in nodes}
+        leader = await leader_of(nodes)
+        away = others(nodes, leader)[0]
+        await away.shutdown()
+        await put(leader, "before")
+        assert await leader.create_snapshot()
+        back = node(leader, persistence_dir=tmp_path / identity_of(away).node_id)
+        cart = Cart(back)
+        monkeypatch.setattr(raft_host_of(leader).snapshots, "read", Mock(side_effect=shortage))
+        async with back:
+            await until(lambda: "will be retried" in caplog.text)
+            monkeypatch.undo()
+            await until(lambda: cart.state == carts[leader].state)
+    assert "is damaged" not in caplog.text
 
 
 async def test_replacement_for_a_damaged_snapshot_may_have_different_bytes(tmp_path: Path) -> None:
