@@ -403,9 +403,11 @@ class Refusals:
             self._why[seed] = None
         self._problems.pop(seed, None)
 
-    def record_problem(self, where: object, text: str) -> None:
-        """Record why an address or host is currently unreachable."""
+    def record_problem(self, where: object, text: str, code: str = "") -> None:
+        """Record why an address or host is currently unreachable. `code` is the error code of a refusal."""
         self._problems.pop(where, None)
+        if code == "SELF_CONNECTION":
+            return  # a node dials itself whenever the whole cluster shares one list of seeds
         if len(self._problems) >= PROBLEMS_MAX:
             del self._problems[next(iter(self._problems))]
         self._problems[where] = text[:TEXT_MAX].encode("unicode_escape").decode()

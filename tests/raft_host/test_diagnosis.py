@@ -16,7 +16,7 @@ from casty.raft.types import ClusterId, Configuration, HardState, Recovered, Ser
 from casty.raft_host.notices import log_line
 from casty.raft_host.readiness import diagnosis
 from tests.cluster.harness import append as append_command
-from tests.cluster.harness import client, cluster, durable, meshed, node, until, within
+from tests.cluster.harness import client, cluster, durable, free_port, meshed, node, until, within
 from tests.network.inside import mesh_of
 from tests.raft.harness import Server
 from tests.raft.servers import fresh, member
@@ -224,3 +224,12 @@ async def test_a_seed_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
         async with client(node_id="a", port=port) as a:
             await meshed(a, b)
             await until(lambda: not mesh_of(b).refusals.problems())
+
+
+async def test_a_node_that_dials_itself_reports_no_refusal() -> None:
+    """Every member of a cluster may have the same list of seeds."""
+    port = free_port()
+    async with node(f"localhost:{port}", port=port, node_id="a") as a:
+        with pytest.raises(TimeoutError, match="1 of 3 members") as caught:
+            await a.wait_ready(3)
+    assert "refuses" not in str(caught.value)
