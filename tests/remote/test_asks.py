@@ -33,7 +33,7 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
         for kind in (Clumsy, Quitter, Odd, Echo, Counter):
             await a.spawn(kind, name=kind.__name__)
         with pytest.raises(
-            ActorFailedError, match=r"RuntimeError: no, never on node a \(actor Clumsy, message str\)"
+            ActorFailedError, match=r"RuntimeError: no, never \(on node a, actor Clumsy, message str\)"
         ) as failed:
             await b.ref("Clumsy", node="a").ask("no, never", timeout=None)
         assert (failed.value.error_type, failed.value.node_id) == ("RuntimeError", "a")

@@ -38,7 +38,7 @@ async def test_the_remote_asker_gets_every_exception_of_an_actor(
             asking = [asyncio.create_task(ref.ask("raise", timeout=None)) for _ in range(2)]
             first, second = await within(asyncio.gather(*asking, return_exceptions=True))
             assert isinstance(first, ActorFailedError), (name, first)
-            assert str(first).endswith(f" on node a (actor {name}, message str)")
+            assert str(first).endswith(f" (on node a, actor {name}, message str)")
             assert isinstance(second, Exception), (name, second)
 
 

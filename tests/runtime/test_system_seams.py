@@ -145,7 +145,7 @@ async def test_failures_name_the_node_they_happened_on() -> None:
 
     async with Node() as system:
         failing = await system.spawn(Failing)
-        with pytest.raises(ActorFailedError, match="ValueError: no on node node-1"):
+        with pytest.raises(ActorFailedError, match=r"ValueError: no \(on node node-1"):
             await failing.ask(1)
 
 
