@@ -14,7 +14,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, ForwardRef, TypeAliasType, TypeVar
+from typing import Any, ForwardRef, TypeAliasType, TypeGuard, TypeVar
 
 type _Scope = dict[str, Any]
 
@@ -93,6 +93,25 @@ def resolve_in(cls: type, annotation: object) -> object:
         return _resolve(annotation, scope)
     except Exception:
         return annotation
+
+
+def is_type_alias(hint: object) -> TypeGuard[TypeAliasType]:
+    """Return whether `hint` is a type alias, either from a `type` statement or from `typing_extensions`."""
+    return isinstance(hint, (TypeAliasType, _newest_typing().TypeAliasType))
+
+
+def is_typeddict(hint: object) -> bool:
+    """Return whether `hint` is a `TypedDict` class, either from `typing` or from `typing_extensions`."""
+    return bool(_newest_typing().is_typeddict(hint))
+
+
+def _newest_typing() -> Any:
+    """Return `typing_extensions` if the program has imported a recent version of it, and otherwise `typing`.
+
+    Libraries use its `TypedDict` and `TypeAliasType`, which `typing` does not recognize.
+    """
+    backport = sys.modules.get("typing_extensions")
+    return backport if hasattr(backport, "TypeAliasType") else typing
 
 
 def value_of(alias: TypeAliasType) -> object:

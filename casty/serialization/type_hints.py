@@ -6,9 +6,17 @@ import typing
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from types import get_original_bases
-from typing import Any, NewType, TypeAliasType, TypeVar, cast
+from typing import Any, NewType, TypeVar, cast
 
-from casty.base.annotations import bounds_of, hints_of, partial_hints_of, resolve_in, value_of
+from casty.base.annotations import (
+    bounds_of,
+    hints_of,
+    is_type_alias,
+    is_typeddict,
+    partial_hints_of,
+    resolve_in,
+    value_of,
+)
 from casty.serialization.dataclass_codec import is_sendable_class
 from casty.serialization.records import is_record, is_validated, record_fields
 
@@ -55,7 +63,7 @@ def declared_classes(cls: type) -> set[type]:
 
 def _parts(hint: Any) -> Iterator[object]:
     """Yield the components of a type hint, such as union members, type arguments or field annotations."""
-    if isinstance(hint, TypeAliasType):
+    if is_type_alias(hint):
         yield value_of(hint)
     elif isinstance(hint, TypeVar):
         yield from bounds_of(hint)
@@ -70,7 +78,7 @@ def _parts(hint: Any) -> Iterator[object]:
         yield from typing.get_args(hint)
     elif isinstance(hint, type) and is_record(hint):
         yield from _field_parts(hint)
-    elif typing.is_typeddict(hint):
+    elif is_typeddict(hint):
         for parts in partial_hints_of(hint).values():
             yield from parts
 

@@ -11,11 +11,13 @@ from enum import Enum, IntEnum
 from typing import Any, NamedTuple, TypedDict
 
 import pytest
+import typing_extensions
 from pydantic import BaseModel, PositiveInt
 
 from casty import Job, Request, SerializationError, UnknownTypeError
 from casty.serialization.packing import extension, pack, record_of_packed
 from casty.serialization.registry import TypeRegistry
+from casty.serialization.type_hints import classes_in
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.serialization.views import ClientTypes
 
@@ -168,3 +170,20 @@ def test_a_decoding_error_explains_a_problem_with_plain_data() -> None:
         codec.decode(record(Model, count=pack(-5)))
     with pytest.raises(SerializationError, match="ValueError: 7 is not a valid Level"):
         codec.decode(record(Checked, level=pack(7)))
+
+
+@dataclass
+class Block:
+    text: str
+
+
+class Turn(typing_extensions.TypedDict):
+    content: list[Block]
+
+
+Blocks = typing_extensions.TypeAliasType("Blocks", list[Block])  # noqa: UP040  # the backport is the subject
+
+
+@pytest.mark.parametrize("hint", [Turn, Blocks])
+def test_classes_inside_the_hints_of_typing_extensions_are_declared(hint: object) -> None:
+    assert classes_in([hint]) == {Block}
