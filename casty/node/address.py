@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from ipaddress import ip_address
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
+
+from casty.base.arguments import checked_text, shown_value
 
 HOST_BYTES_MAX = 253
 """The longest name that DNS allows."""
@@ -50,7 +53,12 @@ def parse_address(text: str) -> Address:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        msg = f"an IPv6 address needs brackets: write [{host}]:{port}, not {text!r:.80}"
+        if Address(host, 0).is_name:
+            msg = (
+                f"an address must be host:port or [v6]:port, without a scheme such as http://, not {text!r:.80}"
+            )
+        else:
+            msg = f"an IPv6 address needs brackets: write [{host}]:{port}, not {text!r:.80}"
         raise ValueError(msg)
     if not host or any(c in "[]" or c.isspace() or not c.isprintable() for c in host):
         msg = f"an address needs a host before the port, not {text!r:.80}"
@@ -59,3 +67,18 @@ def parse_address(text: str) -> Address:
         msg = f"a host must be at most {HOST_BYTES_MAX} bytes, not {len(host.encode()):,}: {text!r:.80}"
         raise ValueError(msg)
     return Address(host, int(port))
+
+
+def parse_seeds(seeds: Iterable[str | Address]) -> tuple[Address, ...]:
+    """Parse the argument `seeds`, whose items are texts or addresses such as another node's `listen`.
+
+    Raises:
+        TypeError: `seeds` is not a collection of those.
+        ValueError: An item is not a valid address.
+    """
+    given = cast("object", seeds)
+    if isinstance(given, str | bytes | Address) or not isinstance(given, Iterable):
+        msg = f"seeds must be a collection of addresses, not {shown_value(given)}"
+        raise TypeError(msg)
+    texts = [str(seed) if isinstance(seed, Address) else checked_text("each of seeds", seed) for seed in seeds]
+    return tuple(map(parse_address, texts))

@@ -46,6 +46,7 @@ def test_address_round_trips_through_parsing_and_formatting(text: str, address: 
         ("a[b:80", "needs a host"),
         ("[[::1]]:80", "needs a host"),
         ("a\n:80", "needs a host"),
+        ("http://a:1", "without a scheme such as http://, not 'http://a:1'"),
         ("::1:80", r"needs brackets: write \[::1\]:80"),
         ("x" * 254 + ":80", "at most 253 bytes, not 254"),
         ("é" * 127 + ":80", "at most 253 bytes, not 254"),

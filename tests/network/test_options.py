@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import casty
 from casty.cluster import system as system_module
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client
@@ -57,3 +58,14 @@ def test_invalid_options_are_refused_in_the_constructor() -> None:
         given: dict[str, Any] = {"host": "127.0.0.1", "port": 0, **options}
         with pytest.raises(ValueError, match=words):
             system_module.DistributedActorSystem(**given)
+
+
+async def test_the_address_of_another_node_is_a_seed() -> None:
+    async with casty.DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1) as first:
+        await first.spawn(Echo, name="echo")
+        async with casty.DistributedActorSystem("127.0.0.1", 0, [first.listen], member=False) as second:
+            assert isinstance(await second.lookup("echo"), casty.RemoteRef)
+        async with casty.connect([first.listen]) as connected:
+            await connected.wait_ready(5)
+        with pytest.raises(TypeError, match="seeds must be a collection of addresses"):
+            casty.connect(first.listen)  # type: ignore[arg-type]  # the list is missing
