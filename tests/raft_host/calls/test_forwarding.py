@@ -248,7 +248,7 @@ class Leader(NamedTuple):
 
     async def ask(self, **changes: object) -> dict[str, Any]:
         """Send a request from the follower, and return the answer."""
-        log = self.follower.ref("$log", node=self.system.node_id)
+        log = self.follower.ref("$log", node=str(self.system.node_id))
         answer: dict[str, Any] = await log.ask(self.request(**changes))
         return answer
 
