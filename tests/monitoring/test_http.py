@@ -19,7 +19,7 @@ from typing import cast
 from uuid import uuid4
 
 import pytest
-from playwright.async_api import expect
+from playwright.async_api import Route, expect
 from prometheus_client import CollectorRegistry, Counter, ProcessCollector
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.parser import text_string_to_metric_families
@@ -281,6 +281,32 @@ async def test_status_page_shows_live_cluster_state(tmp_path: Path) -> None:
             release.set()
             await system.shutdown()
             await expect(page.locator("#health")).to_contain_text("does not answer")
+
+
+@pytest.mark.real_time
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_status_page_says_that_the_members_are_loading(tmp_path: Path) -> None:
+    """The report on the cluster can take seconds, because it waits for members that do not answer."""
+    may_answer = asyncio.Event()
+
+    async def delay(route: Route) -> None:
+        await may_answer.wait()
+        await route.continue_()
+
+    async with node(size=1, node_id="n1") as system:
+        url = f"http://{await system.serve_http(0)}/"
+        async with page_at(url) as page:
+            await page.route(f"{url}cluster", delay)
+            await page.reload()
+            await expect(page.locator("#health")).to_have_text("ready")
+            await expect(page.locator("#members")).to_have_text("Loading…")
+            await expect(page.locator("#jobs")).to_have_text("Loading…")
+            await page.screenshot(path=tmp_path / "loading.png")
+            may_answer.set()
+            await expect(page.locator("#members table")).to_contain_text("n1")
+            await expect(page.locator("#overview")).not_to_contain_text("Loading…")
+            await page.unroute_all(behavior="ignoreErrors")
 
 
 async def test_a_node_that_is_not_live_does_not_feed_the_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
