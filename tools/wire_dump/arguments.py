@@ -26,8 +26,11 @@ COMMANDS: Final = ("show", "live", "decode", "encode", "check", "stats", "follow
 _COLOR_HELP: Final = "when to use colors; auto uses them in a terminal (default: %(default)s)"
 _FILTER_HELP: Final = (
     'Filters (-f) use the field names of the specification: type==AE and term>=3 and src=="n1". '
-    f"They also accept {', '.join(METADATA_FIELDS)}."
+    f"They also accept {', '.join(METADATA_FIELDS)}. "
+    "The filter 'not heartbeat' hides AppendEntries requests without entries, and their successful responses. "
+    "'type != HEARTBEAT' hides none of those, because HEARTBEAT is the legacy frame."
 )
+_FILTER_OPTION_HELP: Final = "select only frames that match, such as 'not heartbeat'; see wire-dump --help"
 _OPERATORS: Final = "== != < <= > >= ~ (regular expression) contains in (…) and or not ( )"
 _EXIT_HELP: Final = {
     0: "success; skipped input is reported on standard error",
@@ -121,7 +124,8 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         "files",
         nargs="+",
         metavar="FILE",
-        help="one or more captures, or a trace, a stream of frames or hex text; - for standard input",
+        help="one or more captures or directories of conformance cases, or a trace, a stream of frames or hex "
+        "text; - for standard input",
     )
     group = parser.add_argument_group("input options")
     group.add_argument(
@@ -137,7 +141,7 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="n1=HOST:PORT,…",
         help="map addresses to node ids",
     )
-    group.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help="select only frames that match")
+    group.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help=_FILTER_OPTION_HELP)
     group.add_argument("--since", type=_seconds, metavar="SECONDS", help="skip frames before this time")
     group.add_argument("--until", type=_seconds, metavar="SECONDS", help="skip frames after this time")
     group.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
@@ -206,7 +210,7 @@ def _live(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--save", metavar="FILE.pcap", help="also write a capture")
     parser.add_argument("--trace", metavar="FILE.jsonl", help="also write a trace")
-    parser.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help="show only frames that match")
+    parser.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help=_FILTER_OPTION_HELP)
     parser.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
     parser.add_argument(
         "--redact", action="append", type=argument, default=[], metavar="ACTOR.FIELD", help="hide a field"
@@ -241,7 +245,8 @@ def _check(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--complete",
         action=argparse.BooleanOptionalAction,
-        help="the input has every frame since the cluster was formed (default: only for the suite's traces)",
+        help="the input has every frame since the cluster was formed, which some invariants require "
+        "(default: only for the suite's traces, without -f or --since)",
     )
 
 

@@ -42,7 +42,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from conformance.trace.invariants.attribution import Attribution
 from conformance.trace.invariants.cluster_view import ClusterView
@@ -54,7 +54,7 @@ from conformance.trace.invariants.promises import Promises
 from conformance.trace.invariants.violation import Violation
 from conformance.trace.record import Marked, Raw, Record, Sent
 
-__all__ = ["INVARIANTS", "Checker", "Violation", "check"]
+__all__ = ["INVARIANTS", "Checker", "Skipped", "Violation", "check"]
 
 INVARIANTS: Final = {
     id: (text, rules.split(", "))
@@ -67,6 +67,15 @@ EACH_MAX = 5
 """The maximum number of violations kept per invariant, node and rule. Later ones usually follow
 from the first.
 """
+
+
+class Skipped(NamedTuple):
+    """Invariants that the checker switched off for some or all of a trace, and the reason."""
+
+    reason: Literal["incomplete", "scripted", "no_hello"]
+    invariants: tuple[str, ...]
+    partly: tuple[str, ...] = ()
+    """The invariants that consist of several checks, of which only some were switched off."""
 
 
 class Checker:
@@ -104,6 +113,18 @@ class Checker:
     def left_out(self) -> int:
         """The number of violations that were discarded because `EACH_MAX` similar ones had been kept."""
         return self.left_out_by_invariant.total()
+
+    @property
+    def skipped(self) -> list[Skipped]:
+        """The invariants whose violations may have gone unnoticed so far, grouped by reason."""
+        skipped: list[Skipped] = []
+        if not self._attribution.complete:
+            skipped.append(Skipped("incomplete", ("W6", "W8", "W9"), partly=("W1",)))
+        if self._attribution.scripted or self._attribution.tampered:
+            skipped.append(Skipped("scripted", ("W7", "W11"), partly=("W1", "W4")))
+        if self._attribution.lacks_hello:
+            skipped.append(Skipped("no_hello", tuple(id for id in INVARIANTS if id != "W12")))
+        return skipped
 
     def feed(self, record: Record) -> None:
         """Check the next record of the trace, and add any violations to `violations`.

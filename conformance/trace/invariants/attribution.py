@@ -139,6 +139,8 @@ class Attribution:
     def __init__(self, *, complete: bool) -> None:
         self.complete = complete
         """Whether the checker knows every frame since the nodes' data directories were created."""
+        self.lacks_hello = False
+        """Whether a Raft message was seen whose sender or receiver had not identified itself in a hello."""
         self.problems: list[PayloadError] = []
         """The schema errors of the most recent frame."""
         self.scripted: set[str] = set()
@@ -195,6 +197,7 @@ class Attribution:
             return None
         if record.source is None or record.target is None or record.source == record.target:
             self.complete = False  # a message whose sender or receiver is unknown
+            self.lacks_hello = True
             return None
         sender = self._end_of(connection, record.source)
         if sender.boot in self._rewound_boots.get(sender.node, ()):
@@ -202,6 +205,7 @@ class Attribution:
         receiver = self._end_of(connection, record.target)
         if sender.server is None or receiver.server is None:
             self.complete = False
+            self.lacks_hello = True
         return self._pair(connection, index, record, seen, sender, receiver)
 
     def _pair(

@@ -158,6 +158,35 @@ def test_check_finds_no_violation_in_a_correct_cluster(tool: Tool) -> None:
         assert result.lines[-1].endswith("frames: no violations")
 
 
+@pytest.mark.parametrize("terms", [(4, 5), (5, 4)], ids=["no violation", "violation"])
+def test_check_names_the_invariants_that_it_skips_in_a_capture(terms: tuple[int, int], tool: Tool) -> None:
+    tcp = TcpBuilder().greet()
+    for seq, term in enumerate(terms):
+        tcp.send(vote_request("n1", seq, term=term))
+    capture = tcp.file()
+    remark = tool("check", capture).lines[-2]
+    assert remark.startswith("not checked: W6, W8, W9, part of W1; pass --complete")
+    summary = json.loads(tool("check", capture, "-o", "json").lines[-1])
+    assert summary["skipped"] == [
+        {"reason": "incomplete", "invariants": ["W6", "W8", "W9"], "partly": ["W1"], "text": remark}
+    ]
+    assert "not checked" not in tool("check", capture, "--complete").out
+
+
+def test_check_says_what_it_skips_without_a_handshake_despite_complete(tool: Tool) -> None:
+    capture = TcpBuilder().open().send(heartbeat("n1", 1)).file()
+    incomplete, no_hello, _ = tool("check", capture, "--complete").lines
+    assert incomplete.startswith("not checked to the end: W6, ")
+    assert no_hello.startswith("not checked on connections whose handshake is missing: W1, W2, ")
+
+
+def test_check_does_not_take_a_filtered_trace_for_complete(tool: Tool) -> None:
+    """Without the acknowledgments, every commit would look unjustified."""
+    result = tool("check", TRACE, "-f", "type != AR")
+    assert result.status == 0
+    assert "pass --complete" in result.out
+
+
 def test_check_fails_without_frames(tool: Tool) -> None:
     """An input with no frames, such as a capture of the wrong port, must not be reported as free of
     violations.

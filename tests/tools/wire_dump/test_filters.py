@@ -8,6 +8,7 @@ from uuid import UUID
 
 import pytest
 
+from conformance._protocol import HEARTBEAT
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, message
 from conformance.wire.structs import Entry
@@ -53,6 +54,7 @@ HOLDS = [
     ('type==AE && term>3 || src!="n1"', APPEND, False),
     ('type=="AE"', APPEND, True),
     ("type==12", APPEND, True),
+    ("type==heartbeat", Frame(HEARTBEAT, b"", b""), True),
     ("type in (AR, RV, 12)", APPEND, True),
     ("type in (AR)", APPEND, False),
     ("not type==AE", VOTE, True),
@@ -139,6 +141,10 @@ INVALID_INPUTS = {
     "(term>3": ("expected a closing parenthesis", 7),
     "src==n1": ('write a string as "n1"', 5),
     'src=="n1': ("this string has no closing quote", 5),
+    "success == False": ("there is no field False: write false", 11),
+    "success == None": ("there is no field None: success is true or false", 11),
+    "term == three": ("there is no field three: term is an unsigned integer", 8),
+    "not HEARTBEAT": ("write heartbeat for Raft's heartbeats", 4),
     "term § 3": ("unexpected character", 5),
     "type = AE": ("write == for equal", 5),
     "AE": ("write type==AE", 0),
@@ -164,6 +170,26 @@ def test_an_error_is_marked_with_a_caret(text: str) -> None:
     assert expected in sent
     assert shown_text == "  " + text
     assert caret == "  " + " " * at + "^"
+
+
+@pytest.mark.parametrize(
+    ("template", "word", "advised"),
+    [
+        ("success == {}", "False", "false"),
+        ("success != {}", "True", "true"),
+        ("success in ({})", "TRUE", "true"),
+        ("value == {}", "None", "nil"),
+        ("value != {}", "null", "nil"),
+        ("src == {}", "None", '"None"'),
+        ("src == {}", "n1", '"n1"'),
+    ],
+)
+def test_advice_for_an_unknown_word_is_accepted_when_pasted(template: str, word: str, advised: str) -> None:
+    with pytest.raises(FilterError) as error:
+        parse(template.format(word))
+    problem = str(error.value).splitlines()[0]
+    assert problem.split()[-1] == advised
+    parse(template.format(advised))
 
 
 def test_every_field_of_the_specification_has_a_name() -> None:

@@ -115,6 +115,16 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
 
 
 @pytest.mark.extended
+async def test_live_hides_heartbeats_and_their_responses() -> None:
+    async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        live = await asyncio.to_thread(Live, port, "-f", "not heartbeat", "-o", "fields=type")
+        await exchange(live.port, hello("n1"), heartbeat("n1", 1))
+        out, _ = await asyncio.to_thread(live.end)
+    assert out.splitlines() == ["PEER_LIST", "PEER_LIST"]
+
+
+@pytest.mark.extended
 async def test_live_warns_once_about_a_target_that_advertises_another_address() -> None:
     """The warning goes to standard error, even if the filter hides the handshakes."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:

@@ -92,7 +92,8 @@ def test_check_fails_if_only_some_connections_are_readable(tool: Tool) -> None:
         capture.packets += TcpBuilder(start).open().send(client_hello()).packets
     result = tool("check", capture.file())
     assert_reported(result, connections=2)
-    assert result.lines == ["2 frames: no violations; 2 unreadable regions"]
+    assert result.lines[0].startswith("not checked: ")
+    assert result.lines[1:] == ["2 frames: no violations; 2 unreadable regions"]
     assert result.status == 2
 
 

@@ -8,14 +8,16 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
 from conformance.console import is_coloured, json_text
-from conformance.trace.invariants import Checker, Violation
+from conformance.outcome import State
+from conformance.trace.invariants import Checker, Skipped, Violation
 from conformance.trace.record import Marked, Raw
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import check as problems_of
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
+from wire_dump.read.cases import CASE_FILE, CaseVerdict, read_verdict
 from wire_dump.read.events import BadBytes, Event, FrameEvent, records
 from wire_dump.read.sources import Kind, Source
-from wire_dump.select.selection import opened
+from wire_dump.select.selection import InputCounter, opened
 from wire_dump.terminal import complain, print_lines
 from wire_dump.text import Style, TextWriter
 
@@ -30,7 +32,7 @@ Up to twice as many are kept between cleanups. Violations omit the numbers of ol
 
 
 def check(parsed: argparse.Namespace) -> int:
-    """Check the input against the protocol's invariants, and print the violations.
+    """Check the input against the protocol's invariants, and print the violations and what was not checked.
 
     Returns:
         The exit status: 1 if there are violations, 2 if the input has unreadable bytes or no frames, and 0
@@ -38,7 +40,8 @@ def check(parsed: argparse.Namespace) -> int:
     """
     with opened(parsed) as (source, counter):
         lines = TextWriter(Style(is_coloured(parsed.color)), source.clock)
-        checker = _FrameChecker(source, complete=parsed.complete)
+        omits_frames = parsed.filter is not None or bool(parsed.since)
+        checker = _FrameChecker(source, complete=parsed.complete, omits_frames=omits_frames)
         as_json = parsed.output == "json"
         print_report = _print_json_lines if as_json else print_lines
         trusts_timing = source.kind is Kind.TRACE or parsed.complete
@@ -74,10 +77,21 @@ def check(parsed: argparse.Namespace) -> int:
                 "wire-dump: W3 was not fully checked: a term seems to fall, but packets are missing or out of "
                 "order; check the capture of a single host that lost no packets"
             )
-        print_report(checker.summary(counter.frames, counter.unreadable, as_json=as_json))
+        failed_case = _failed_case(parsed.files[0])
+        if as_json:
+            print_report([json_text(checker.summary_object(counter, failed_case))])
+        else:
+            print_report(checker.summary_lines(counter, failed_case))
         if checker.found:
             return EXIT_FOUND
         return EXIT_UNREADABLE if counter.unreadable or not counter.frames else 0
+
+
+def _failed_case(path: str) -> CaseVerdict | None:
+    """Return the verdict on the conformance case to which a file belongs, or None unless that case failed."""
+    failures = {state.value for state in State if state.is_failure}
+    verdict = read_verdict(path)
+    return verdict if verdict is not None and verdict.state in failures else None
 
 
 def _print_json_lines(lines: Iterable[str]) -> None:
@@ -88,9 +102,10 @@ def _print_json_lines(lines: Iterable[str]) -> None:
 class _FrameChecker:
     """An adapter for the conformance suite's `Checker` that reports frame numbers instead of record indexes."""
 
-    def __init__(self, source: Source, *, complete: bool | None) -> None:
+    def __init__(self, source: Source, *, complete: bool | None, omits_frames: bool) -> None:
         self._is_trace = source.kind is Kind.TRACE
-        self._complete = self._is_trace if complete is None else complete
+        # If a filter hides an acknowledgment in a "complete" trace, a correct commit looks unjustified.
+        self._complete = (self._is_trace and not omits_frames) if complete is None else complete
         self._complete_option = complete
         self._checker: Checker | None = None
         self._fed = 0
@@ -110,7 +125,9 @@ class _FrameChecker:
         """Check one event, and yield the new violations that it reveals."""
         if self._checker is None:
             is_live = isinstance(event, Marked) and event.event == LIVE_MARK
-            self._checker = Checker(complete=self._complete and not (is_live and self._complete_option is None))
+            if is_live and self._complete_option is None:
+                self._complete = False
+            self._checker = Checker(complete=self._complete)
         before = len(self._checker.violations)
         for record in records([event]):
             if isinstance(record, Raw) and not self._is_trace:
@@ -156,25 +173,66 @@ class _FrameChecker:
             "text": self._with_frames(violation.text),
         }
 
-    def summary(self, frames: int, unreadable: int, *, as_json: bool) -> Iterator[str]:
-        """Yield the final line of output, with the totals of frames, violations and unreadable regions."""
+    def summary_object(self, counter: InputCounter, failed_case: CaseVerdict | None) -> dict[str, object]:
+        """Return the totals, the skipped invariants and any failed case as a JSON object."""
+        return {
+            "frames": counter.frames,
+            "violations": self.found,
+            "left_out": self._checker.left_out if self._checker else 0,
+            "unreadable": counter.unreadable,
+            "skipped": [
+                {**skipped._asdict(), "text": self._explain(skipped)} for skipped in self._skipped(counter)
+            ],
+            "failed_case": failed_case.id if failed_case else None,
+        }
+
+    def summary_lines(self, counter: InputCounter, failed_case: CaseVerdict | None) -> Iterator[str]:
+        """Yield the final lines of text: what was not checked, and then the totals."""
+        for skipped in self._skipped(counter):
+            yield self._explain(skipped)
+        if failed_case is not None and not self.found:
+            yield (
+                f"case {failed_case.id} failed for a reason that this check did not find; "
+                f"see the outcome in {failed_case.directory / CASE_FILE}"
+            )
+        yield self._totals(counter.frames, counter.unreadable)
+
+    def _skipped(self, counter: InputCounter) -> list[Skipped]:
+        """Return the skipped invariants. An input without frames has none, because nothing applies to it."""
+        return self._checker.skipped if self._checker and counter.frames else []
+
+    def _explain(self, skipped: Skipped) -> str:
+        """Return a line that names skipped invariants, says why they were skipped, and what to do about it."""
+        names = ", ".join([*skipped.invariants, *(f"part of {id}" for id in skipped.partly)])
+        match skipped.reason:
+            case "incomplete" if self._complete:
+                return (
+                    f"not checked to the end: {names}, because a handshake is missing or the input exceeds "
+                    "the checker's memory limits; --complete cannot override this"
+                )
+            case "incomplete":
+                return (
+                    f"not checked: {names}; pass --complete if the input has every frame since the cluster "
+                    "was formed"
+                )
+            case "scripted":
+                return f"not checked in clusters with a scripted member or a tampered disk: {names}"
+            case "no_hello":
+                return (
+                    f"not checked on connections whose handshake is missing: {names}; "
+                    "record the traffic from before the nodes connect"
+                )
+
+    def _totals(self, frames: int, unreadable: int) -> str:
+        """Return a line with the totals of frames, violations and unreadable regions."""
         left_out = self._checker.left_out if self._checker else 0
-        if as_json:
-            content = {
-                "frames": frames,
-                "violations": self.found,
-                "left_out": left_out,
-                "unreadable": unreadable,
-            }
-            yield json_text(content)
-            return
         more = f" and {left_out:,} more like them" if left_out else ""
         regions = "region" if unreadable == 1 else "regions"
         tail = f"; {unreadable:,} unreadable {regions}" if unreadable else ""
         noun = "violation" if self.found == 1 else "violations"
         verdict = "no violations" if frames else "nothing was checked"
         counted = f"{frames:,} frame{'s' * (frames != 1)}"
-        yield f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else verdict}{tail}"
+        return f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else verdict}{tail}"
 
     def _with_frames(self, text: str) -> str:
         """Replace each "record N" in a violation's text with the corresponding frame number."""

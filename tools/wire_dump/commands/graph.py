@@ -14,6 +14,7 @@ from wire_dump.errors import UsageError
 from wire_dump.read.events import Event, FrameEvent, records
 from wire_dump.select.actors import ActorTracker
 from wire_dump.select.filters import parse
+from wire_dump.select.heartbeats import HeartbeatTracker
 from wire_dump.select.selection import opened
 
 
@@ -26,8 +27,10 @@ def graph(parsed: argparse.Namespace) -> int:
     selector = _FrameSelector(parsed)
     parsed.since = parsed.filter = parsed.count = None  # hidden frames still reveal the leader
     with opened(parsed) as (source, counter):
+        events = ActorTracker().label_all(source.events)
+        events = HeartbeatTracker().label_all(events)
         timeline = build_timeline(
-            records(selector.over(ActorTracker().label_all(source.events))),
+            records(selector.over(events)),
             since=selector.since,
             until=parsed.until,
             everything=parsed.everything,

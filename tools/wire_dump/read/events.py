@@ -31,6 +31,8 @@ class FrameEvent:
     detail: str = ""
     actors: tuple[str, ...] = ()
     """The addresses of the actors that the frame concerns, as found by `ActorTracker`."""
+    is_heartbeat: bool = False
+    """Whether the frame is a heartbeat or the successful response to one, as found by `HeartbeatTracker`."""
     _decoded: Message | PayloadError | None = field(default=None, repr=False, compare=False)
     _size: int | None = field(default=None, repr=False, compare=False)
 

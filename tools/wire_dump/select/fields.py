@@ -38,6 +38,7 @@ METADATA_FIELDS: Final = {
     "name": "the frame's name: an actor's or the sender's",
     "actor": "the addresses of the actors that it concerns",
     "job": "the classes of the jobs that it concerns",
+    "heartbeat": "whether it is a heartbeat, or the successful response to one",
     "size": "the frame's total size in bytes",
     "offset": "the frame's offset in the stream of its direction",
     "fate": "what the proxy did with it: passed, dropped, held …",
@@ -59,6 +60,7 @@ _STATUSES: Final = (
 _TOP_LEVEL: Final = (
     *(Field(name, "u64") for name in ("number", "conn", "size", "offset")),
     *(Field(name, "str") for name in ("src", "dst", "name", "actor", "job", "error", "rule")),
+    Field("heartbeat", "bool"),
     Field("time", "float"),
     Field("type", "u8"),
     Field("kind", "str", choices=tuple(sorted(_KINDS))),
@@ -223,6 +225,8 @@ def _about_frame(event: FrameEvent, name: str) -> Any:
             return event.frame.name.decode(errors="backslashreplace")
         case "kind":
             return event.frame.kind if isinstance(event.decoded, PayloadError) else event.decoded.kind
+        case "heartbeat":
+            return event.is_heartbeat
         case "error":
             return event.decoded.code if isinstance(event.decoded, PayloadError) else None
         case "rule":

@@ -58,6 +58,8 @@ _TOKENS: Final = re.compile(
 _SYMBOLS: Final = {"&&": "and", "||": "or", "!": "not"}
 _COMPARISONS: Final = ("==", "!=", "<", "<=", ">", ">=", "~", "contains", "in")
 _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
+_OTHER_SPELLINGS: Final = {"none": "nil", "null": "nil"}
+"""The constants for which other languages have another word, by that word in lower case."""
 
 
 def parse(text: str) -> Filter:
@@ -227,6 +229,8 @@ class _Parser:
                 hint = f"; {holder} have {', '.join(field.name for field in INNER[holder])}"
             if token.text in TYPES:
                 hint = f"; write type=={token.text}"
+            if token.text == "HEARTBEAT":
+                hint = "; write heartbeat for Raft's heartbeats, or type==HEARTBEAT for the legacy frame"
             self._fail(f"there is no field {token.text}{hint}")
         self._at += 1
         return _Field(token.text)
@@ -242,12 +246,15 @@ class _Parser:
         if token.kind == "word" and token.text in _CONSTANTS:
             self._at += 1
             return _CONSTANTS[token.text]
-        if token.kind == "word" and token.text.upper() in TYPES and not is_known(token.text):
+        # Some words, such as `heartbeat`, name both a type and a field.
+        may_be_type = name == "type" or not is_known(token.text)
+        if token.kind == "word" and token.text.upper() in TYPES and may_be_type:
             self._at += 1
             return TYPES[token.text.upper()]
         if token.kind == "word" and not is_known(token.text):
-            known = ", ".join(sorted(TYPES)) if name == "type" else f'write a string as "{token.text}"'
-            self._fail(f"there is no {'type' if name == 'type' else 'field'} {token.text}: {known}")
+            if name == "type":
+                self._fail(f"there is no type {token.text}: {', '.join(sorted(TYPES))}")
+            self._fail(f"there is no field {token.text}: {_advice_for_word(name, symbol, token.text)}")
         if token.kind != "word":
             self._fail("expected a value")
         return self._field()
@@ -275,6 +282,18 @@ class _Parser:
                 raise FilterError(self._text, token.at, f"there is no type {text}: {', '.join(sorted(TYPES))}")
             return TYPES[text.upper()]
         return text
+
+
+def _advice_for_word(name: str, symbol: str, word: str) -> str:
+    """Return what to write instead of an unknown word with which the field `name` is compared.
+
+    A replacement is suggested only if the parser would accept it. Otherwise, the advice describes the field.
+    """
+    positive = "==" if symbol == "!=" else symbol
+    constant = _OTHER_SPELLINGS.get(word.lower(), word.lower())
+    if constant in _CONSTANTS and explain_mismatch(name, positive, _CONSTANTS[constant]) is None:
+        return f"write {constant}"
+    return explain_mismatch(name, positive, word) or f'write a string as "{word}"'
 
 
 def _compared(name: str, symbol: str, wanted: _Value) -> Filter:

@@ -15,6 +15,7 @@ from wire_dump.read.sources import Kind, Source, open_captures, open_source
 from wire_dump.read.tls import TlsReporter
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
+from wire_dump.select.heartbeats import HeartbeatTracker, needs_heartbeats
 from wire_dump.select.redaction import parse_redactions, redacted
 from wire_dump.terminal import complain
 
@@ -99,8 +100,11 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
             # The input may be live, and so may the reader of the output, as in `wire-dump - | grep ASK`.
             _flush_each_line(sys.stdout)
             events = _warn_of_snap_length(events, source.unread, label)
-        if needs_actors(arguments.filter, getattr(arguments, "output", "")):
+        output = getattr(arguments, "output", "")
+        if needs_actors(arguments.filter, output):
             events = ActorTracker().label_all(events)
+        if needs_heartbeats(arguments.filter, output):
+            events = HeartbeatTracker().label_all(events)
         events = within(events, arguments.since, arguments.until)
         if wanted is not None:
             events = filtered(events, wanted)
