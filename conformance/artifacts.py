@@ -66,7 +66,7 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
     if case.profile != "protocol":
         return  # it has no frames
     write_capture(trace[: trace.written], trace.header, folder / "wire.pcap", annotate=True)
-    picture = page(build_timeline(trace[-DRAWN_MAX:]), title=f"{case.id}  {case.title}")
+    picture = page(build_timeline(trace[-DRAWN_MAX:]), title=f"{case.id}  {case.title}", time_origin=0.0)
     (folder / "picture.html").write_text(picture, encoding="utf-8", errors="backslashreplace")
 
 

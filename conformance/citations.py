@@ -2,7 +2,10 @@
 
 Cases, setup steps and invariants are shared by all levels, and cite rules from the whole specification. The
 reader of a run at the level `raft` has read only the tutorial and the paper, so the functions here remove every
-other rule from what the reports show. At the other levels, they change nothing.
+other rule from the suite's own prose. At the other levels, they change nothing.
+
+Only the descriptions of cases and rules, which are written before a run, are ever reworded. What a run observes
+may quote the node, and a node can name any rule, for example in an ERROR frame.
 """
 
 from __future__ import annotations
@@ -19,8 +22,8 @@ from conformance.levels import RAFT_CAPABILITY_RULES, RAFT_STEPS, Level
 from conformance.settings import Settings
 
 _RULE_ID: Final = r"\b[A-Z]+-\d+[a-z]?\b"
-_MENTION: Final = re.compile(rf"""(?<![='"]){_RULE_ID}""")
-"""A rule id in the suite's own words. One that follows a quote or `=` is a value that a node sent."""
+_MENTION: Final = re.compile(_RULE_ID)
+_FINAL_CITATION: Final = re.compile(rf" \({_RULE_ID}(, {_RULE_ID})*\)\Z")
 _PARENTHESES: Final = re.compile(r" \(([^()]+)\)")
 
 
@@ -84,10 +87,19 @@ def quoted_case(case: Case, level: Level) -> Case:
     )
 
 
+def limit_final_citation(ids: Collection[str], expected: str) -> str:
+    """Remove the rules other than `ids` from the citation that ends an expectation, as in "a vote (VOTE-2)".
+
+    The text before the citation is left alone, because it may quote a value that the node sent earlier.
+    """
+    return _FINAL_CITATION.sub(lambda citation: citing_only(ids, citation[0]), expected)
+
+
 def citing_only(ids: Collection[str], text: str) -> str:
     """Return `text` without its references to rules other than `ids`.
 
     Such a reference is dropped from a list in parentheses. In a sentence, it becomes "the specification".
+    Never pass a text that may quote a node: the report would show something that the node did not send.
     """
 
     def is_excluded(word: str) -> bool:

@@ -458,8 +458,8 @@ def _matches(received: Received, kinds: tuple[str, ...], fields: dict[str, Any])
     if decoded.kind == "MALFORMED":
         error: PayloadError = decoded["error"]
         raise ExpectationFailed(
-            f"a frame that satisfies {error.rule}",
-            str(error),
+            f"a well-formed frame ({error.rule})",
+            error.description,
             frame=received.frame,
             start=error.start,
             end=error.end,

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from conformance import artifacts
-from conformance.citations import citing_only, quoted_rules
 from conformance.harness.node.process import stderr_excerpt
 from conformance.library.diagram import DIAGRAM_FILE
 from conformance.outcome import Outcome, State
@@ -114,7 +113,8 @@ def _draw(records: Sequence[Record], outcome: Outcome, title: str) -> str:
         _failure_mark(records[focus], outcome),
         *records[focus + 1 : focus + 1 + _AFTER * 5],
     ]
-    drawn = svg(build_timeline(shown, since=records[begin].time if begin else None))
+    timeline = build_timeline(shown, since=records[begin].time if begin else None)
+    drawn = svg(timeline, time_origin=0.0)
     drawn = drawn.replace('aria-labelledby="t d"', f'aria-label="{escape(title)}"', 1)
     return drawn.replace('<title id="t">', "<title>", 1).replace('<desc id="d">', "<desc>", 1)
 
@@ -144,7 +144,7 @@ def _record_rows(records: Sequence[Record], outcome: Outcome) -> list[RecordRow]
                 numbers.get(index),
                 record.time,
                 direction,
-                citing_only(quoted_rules(outcome.level), description),
+                description,
                 is_traffic=isinstance(record, Sent | Raw),
                 is_offending=index == outcome.record,
             )
@@ -186,4 +186,4 @@ def _summary(frame: Frame) -> str:
     try:
         return summary(decode(frame))
     except PayloadError as error:
-        return f"{frame.kind}, malformed: {error}"
+        return f"{frame.kind}, malformed: {error.description}"

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from conformance import _protocol as protocol
 from conformance.case import Case
-from conformance.citations import binding_rules, cited, citing_only
+from conformance.citations import binding_rules, cited, limit_final_citation
 from conformance.outcome import ExpectationFailed, Outcome
 from conformance.settings import Settings
 from conformance.wire.message import PayloadError, decode
@@ -75,6 +75,8 @@ def restrict_to_level(case: Case, settings: Settings, outcome: Outcome) -> None:
 
     A failure that has only such rules as its cause, and breaks no invariant, becomes INCONCLUSIVE: the node did
     nothing that the level forbids, but the case did not reach its end either.
+
+    The evidence, such as `got`, the steps and the notes, quotes the node and must stay as it is.
     """
     binding = binding_rules(settings)
     causes = outcome.rules or outcome.candidates
@@ -84,18 +86,13 @@ def restrict_to_level(case: Case, settings: Settings, outcome: Outcome) -> None:
     outcome.deviations = {
         id: reason for id, reason in outcome.deviations.items() if id in binding or id in outcome.invariants
     }
+    outcome.expected = limit_final_citation(binding, outcome.expected)
     if outcome.state.is_failure and causes and not any(id in binding for id in causes):
         if not outcome.invariant:
             outcome.withdraw_failure(f"the case stopped at a check that is beyond the level {settings.level}")
         elif not outcome.candidates:
             rules = _ENCODING_RULES if outcome.invariant == "W12" else case.rules
             outcome.candidates = [id for id in rules if id in binding]
-    outcome.expected = citing_only(binding, outcome.expected)
-    outcome.got = citing_only(binding, outcome.got)
-    outcome.reason = citing_only(binding, outcome.reason)
-    outcome.steps = [citing_only(binding, step) for step in outcome.steps]
-    outcome.notes = [citing_only(binding, note) for note in outcome.notes]
-    outcome.reruns = [citing_only(binding, rerun) for rerun in outcome.reruns]
 
 
 def unproven_rules(failure: ExpectationFailed, blamed: Sequence[str]) -> list[str]:

@@ -13,7 +13,9 @@ from typing import Final
 
 from conformance.trace.record import Record, Sent
 
-_RECORD_REFERENCE: Final = re.compile(r"\brecord (\d+)\b")
+_QUOTED: Final = r"""(?<!\w)(?P<quote>['"])(?:\\.|[^\\])*?(?P=quote)"""
+"""A string as `repr` formats it. The apostrophe in "n1's" does not begin one."""
+_QUOTED_OR_REFERENCE: Final = re.compile(rf"{_QUOTED}|\brecord (?P<index>\d+)\b")
 
 
 def frame_numbers(records: Iterable[Record]) -> dict[int, int]:
@@ -25,13 +27,17 @@ def frame_numbers(records: Iterable[Record]) -> dict[int, int]:
 def with_frame_numbers(text: str, numbers: Mapping[int, int]) -> str:
     """Replace each "record N" in a violation's text with "frame #M", if that record is a frame.
 
+    Quoted strings are left alone, because they are values that a node sent.
+
     Args:
         text: The description of a violation.
         numbers: The result of `frame_numbers` for the trace that was checked.
     """
 
-    def replacement(reference: re.Match[str]) -> str:
-        number = numbers.get(int(reference[1]))
-        return reference[0] if number is None else f"frame #{number}"
+    def replacement(match: re.Match[str]) -> str:
+        if match["quote"]:
+            return match[0]
+        number = numbers.get(int(match["index"]))
+        return match[0] if number is None else f"frame #{number}"
 
-    return _RECORD_REFERENCE.sub(replacement, text)
+    return _QUOTED_OR_REFERENCE.sub(replacement, text)

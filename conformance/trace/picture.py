@@ -28,14 +28,20 @@ _OVERHANG: Final = 40
 """The number of pixels by which a summary row extends beyond the lines of its nodes."""
 
 
-def svg(timeline: Timeline, title: str = "") -> str:
-    """Render a timeline as a space-time diagram in a self-contained SVG document."""
-    return _Drawing(timeline, title, with_head=True).document()
+def svg(timeline: Timeline, title: str = "", *, time_origin: float | None = None) -> str:
+    """Render a timeline as a space-time diagram in a self-contained SVG document.
+
+    Times are shown in seconds since `time_origin`, or since the first row if it is None.
+    """
+    return _Drawing(timeline, title, with_head=True, time_origin=time_origin).document()
 
 
-def page(timeline: Timeline, title: str = "") -> str:
-    """Render a timeline as a space-time diagram on a self-contained HTML page."""
-    drawing = _Drawing(timeline, "", with_head=False)
+def page(timeline: Timeline, title: str = "", *, time_origin: float | None = None) -> str:
+    """Render a timeline as a space-time diagram on a self-contained HTML page.
+
+    Times are shown in seconds since `time_origin`, or since the first row if it is None.
+    """
+    drawing = _Drawing(timeline, "", with_head=False, time_origin=time_origin)
     name = _escaped(title or "Messages between nodes")
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -53,7 +59,7 @@ def page(timeline: Timeline, title: str = "") -> str:
 class _Drawing:
     """The layout of one timeline, and the methods that render it as SVG elements."""
 
-    def __init__(self, timeline: Timeline, title: str, *, with_head: bool) -> None:
+    def __init__(self, timeline: Timeline, title: str, *, with_head: bool, time_origin: float | None) -> None:
         self._timeline = timeline
         self._title = title
         self._lane = _LANE_WIDTHS.get(len(timeline.nodes), 165)
@@ -62,7 +68,8 @@ class _Drawing:
         self._width = max(self._width, 560)
         self._top = (40 if title else 8) + (_HEAD + 14 if with_head else 6)
         self._with_head = with_head
-        self._zero = timeline.rows[0].time if timeline.rows else 0.0
+        self._first_time = timeline.rows[0].time if timeline.rows else 0.0
+        self._time_origin = self._first_time if time_origin is None else time_origin
         self._at = list(self._positions())
         self._bottom = (self._at[-1] if self._at else self._top) + 40
 
@@ -106,7 +113,7 @@ class _Drawing:
     def _positions(self) -> Iterator[int]:
         """Yield the y coordinate of each row. Gaps grow with the logarithm of the elapsed time."""
         y = float(self._top + 14)
-        before = self._zero
+        before = self._first_time
         for row in self._timeline.rows:
             passed = max(0.0, row.time - before)
             y += min(_GAP_MAX, 3.2 * log2(1 + passed / 0.004))
@@ -139,7 +146,7 @@ class _Drawing:
         return _rect(role, x - width / 2, start, width, max(0, end - start))
 
     def _row(self, row: Row, y: int) -> Iterator[str]:
-        yield _text("time", _GUTTER - 12, y + 4, f"{row.time - self._zero:.3f}")
+        yield _text("time", _GUTTER - 12, y + 4, f"{row.time - self._time_origin:.3f}")
         match row:
             case Arrow():
                 yield from self._arrow(row, y)

@@ -54,10 +54,17 @@ class Frame:
 
 
 class FrameError(Exception):
-    """A framing error after which the stream cannot be read. `offset` locates the frame in the stream."""
+    """A framing error after which the stream cannot be read.
+
+    Attributes:
+        offset: The position of the frame in the stream.
+        description: The error's message without the rule, for reports that cite the rule separately.
+    """
 
     def __init__(self, code: str, rule: str, offset: int, expected: str, got: str) -> None:
-        super().__init__(f"stream offset {offset}: expected {expected}, got {got} ({code}, {rule})")
+        problem = f"stream offset {offset}: expected {expected}, got {got}"
+        super().__init__(f"{problem} ({code}, {rule})")
+        self.description = f"{problem} ({code})"
         self.code = code
         self.rule = rule
         self.offset = offset

@@ -27,6 +27,7 @@ class PayloadError(Exception):
         path: The offending field, such as ``entries[2].term``, or "" for the whole payload.
         start: The offset of the field's first byte in the frame.
         end: The offset after the field's last byte.
+        description: The error's message without the rule, for reports that cite the rule separately.
     """
 
     def __init__(
@@ -43,7 +44,9 @@ class PayloadError(Exception):
         end: int,
     ) -> None:
         place = f"{kind}.{path}" if kind and path else kind or path or "payload"
-        super().__init__(f"{place}: expected {expected}, got {got} (bytes {start} to {end}; {code}, {rule})")
+        problem = f"{place}: expected {expected}, got {got}"
+        super().__init__(f"{problem} (bytes {start} to {end}; {code}, {rule})")
+        self.description = f"{problem} (bytes {start} to {end}; {code})"
         self.stage: Stage = stage
         self.code = code
         self.rule = rule

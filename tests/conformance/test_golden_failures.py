@@ -83,7 +83,7 @@ def _normalize(text: str, *, keeps_last_words: bool) -> str:
     if not keeps_last_words:
         text = re.sub(r"\n  note   n\d said: .*(\n {9}\S.*)*", "", text)
     for pattern, instead in (
-        (r"frame #\d+", "frame #14"),
+        (r"(frame +)#\d+", r"\1#14"),
         (r"127\.0\.0\.1:\d+", "127.0.0.1:40000"),
         (r"after \d+ bytes of an incomplete", "after 212 bytes of an incomplete"),
         (r"(one of |n1→)n[23]\b(?=\n|, 135 B)", r"\1n2"),  # Peers connect in any order.

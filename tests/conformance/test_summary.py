@@ -124,9 +124,11 @@ def test_a_case_that_did_not_pass_leaves_its_property_partial(state: State, tmp_
     assert [each["verdict"] for each in found["safety"]] == [*["PASS"] * 4, "partial"]
     assert badge(found)["color"] == "yellow"
     required = found["safety"][-1]["required"]
-    for report in reports(tmp_path, *outcomes):
+    console, html = reports(tmp_path, *outcomes)
+    for report in (console, html):
         assert f"partial ({required - 1} of {required})" in report
-        assert f"1 {state} (P-06)" in report
+    assert f"1 {state} (P-06)" in console
+    assert f'1 {state} (<a href="#P-06">P-06</a>)' in html
 
 
 def test_cases_that_do_not_apply_are_listed_and_not_counted(tmp_path: Path) -> None:

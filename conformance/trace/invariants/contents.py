@@ -94,7 +94,8 @@ class Frames:
         if party is None or "malformed" in record.detail.split():
             return
         for problem in self._attribution.problems[:1]:
-            yield _schema_violation(index, record.time, party, problem.rule, f"{record.frame.kind}: {problem}")
+            what = f"{record.frame.kind}: {problem.description}"
+            yield _schema_violation(index, record.time, party, problem.rule, what)
 
     def check_bytes(self, index: int, record: Raw, party: Party | None) -> Iterator[Violation]:
         """Yield a violation if a node under test sent bytes that cannot be parsed as frames.
@@ -109,7 +110,7 @@ class Frames:
             while frames.next_frame() is not None:
                 pass
         except FrameError as error:
-            yield _schema_violation(index, record.time, party, error.rule, str(error))
+            yield _schema_violation(index, record.time, party, error.rule, error.description)
 
 
 def _schema_violation(index: int, time: float, party: Party, rule: str, what: str) -> Violation:
