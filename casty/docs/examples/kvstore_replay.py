@@ -32,7 +32,7 @@ async def record(folder: Path) -> None:
         await system.append_command(duplicate, forward=True)
         await write(system, store, action="put", key="shape", value="square")
         await system.append_command(duplicate, forward=True)
-    (folder / "state.json").write_text(describe(store))
+    (folder / "state.json").write_text(describe(store), encoding="utf-8")
 
 
 async def replay(folder: Path) -> str:
@@ -43,7 +43,7 @@ async def replay(folder: Path) -> str:
 
 def test_the_released_log_gives_the_same_state(tmp_path: Path) -> None:
     shutil.unpack_archive(RECORDING, tmp_path)
-    assert asyncio.run(replay(tmp_path)) == (tmp_path / "state.json").read_text()
+    assert asyncio.run(replay(tmp_path)) == (tmp_path / "state.json").read_text(encoding="utf-8")
 
 
 if __name__ == "__main__":
