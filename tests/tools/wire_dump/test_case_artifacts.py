@@ -58,6 +58,8 @@ def test_capture_of_a_passed_case_has_no_violation(tmp_path: Path, capsys: pytes
     assert outcome.state is State.PASS
     main(["check", f"{outcome.artifacts}/wire.pcap"])
     assert "no violations" in capsys.readouterr().out
+    main(["check", outcome.artifacts, "-f", "type != AR"])
+    assert re.search(r"\d+ of \d+ frames: no violations", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize("artifact", ["wire.jsonl", "wire.pcap"])

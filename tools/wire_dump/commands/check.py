@@ -38,7 +38,8 @@ def check(parsed: argparse.Namespace) -> int:
         The exit status: 1 if there are violations, 2 if the input has unreadable bytes or no frames, and 0
         otherwise.
     """
-    with opened(parsed) as (source, counter):
+    # Without a trace's marks, the checker would blame the suite's scripted peers for their deliberate faults.
+    with opened(parsed, keeps_marks=True) as (source, counter):
         lines = TextWriter(Style(is_coloured(parsed.color)), source.clock)
         omits_frames = parsed.filter is not None or bool(parsed.since)
         checker = _FrameChecker(source, complete=parsed.complete, omits_frames=omits_frames)
@@ -112,6 +113,7 @@ class _FrameChecker:
         self._non_frames: list[int] = []  # indexes of records that are not frames, from `_since` on
         self._non_frames_dropped = 0
         self._since = 0
+        self._checked_frames = 0
         self.found = 0
 
     def withdraw(self, violations: list[Violation]) -> None:
@@ -128,6 +130,8 @@ class _FrameChecker:
             if is_live and self._complete_option is None:
                 self._complete = False
             self._checker = Checker(complete=self._complete)
+        if isinstance(event, FrameEvent):
+            self._checked_frames += 1
         before = len(self._checker.violations)
         for record in records([event]):
             if isinstance(record, Raw) and not self._is_trace:
@@ -220,7 +224,7 @@ class _FrameChecker:
             case "no_hello":
                 return (
                     f"not checked on connections whose handshake is missing: {names}; "
-                    "record the traffic from before the nodes connect"
+                    "record the traffic from before the nodes connect, and do not filter the handshake out"
                 )
 
     def _totals(self, frames: int, unreadable: int) -> str:
@@ -230,8 +234,10 @@ class _FrameChecker:
         regions = "region" if unreadable == 1 else "regions"
         tail = f"; {unreadable:,} unreadable {regions}" if unreadable else ""
         noun = "violation" if self.found == 1 else "violations"
-        verdict = "no violations" if frames else "nothing was checked"
+        verdict = "no violations" if self._checked_frames else "nothing was checked"
         counted = f"{frames:,} frame{'s' * (frames != 1)}"
+        if self._checked_frames < frames:
+            counted = f"{self._checked_frames:,} of {counted}"
         return f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else verdict}{tail}"
 
     def _with_frames(self, text: str) -> str:

@@ -56,7 +56,9 @@ def _trace_in(directory: Path) -> str:
     if (directory / TRACE_FILE).is_file():
         return str(directory / TRACE_FILE)
     if (directory / CASE_FILE).is_file():
-        raise SourceError(f"{directory} has no {TRACE_FILE}; run its repro.sh to record the case again")
+        raise SourceError(
+            f"{directory} has no {TRACE_FILE}. Only the cases of the profile protocol record frames"
+        )
     advice = "pass a file, or the directory that a failure prints after `kept`"
     cases = sorted([*directory.glob(f"*/{CASE_FILE}"), *directory.glob(f"cases/*/{CASE_FILE}")])
     if cases:

@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
 from wire_dump.read.capture import SkipCounter
-from wire_dump.read.events import BadBytes, Event, FrameEvent
+from wire_dump.read.events import BadBytes, Event, FrameEvent, Marked
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_captures, open_source
 from wire_dump.read.tls import TlsReporter
@@ -74,8 +74,12 @@ class InputCounter:
 
 
 @contextmanager
-def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounter]]:
+def opened(
+    arguments: argparse.Namespace, *, keeps_marks: bool = False
+) -> Generator[tuple[Source, InputCounter]]:
     """Open the input named on the command line, and apply the options that filter and redact its events.
+
+    With `keeps_marks`, the filter and the time range do not apply to a trace's `Marked` events.
 
     On exit, close the input and report anything that was skipped on standard error.
 
@@ -105,9 +109,9 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
             events = ActorTracker().label_all(events)
         if needs_heartbeats(arguments.filter, output):
             events = HeartbeatTracker().label_all(events)
-        events = within(events, arguments.since, arguments.until)
+        events = within(events, arguments.since, arguments.until, keeps_marks=keeps_marks)
         if wanted is not None:
-            events = filtered(events, wanted)
+            events = filtered(events, wanted, keeps_marks=keeps_marks)
         if redactions:
             events = redacted(events, redactions)
         if arguments.count is not None:
@@ -143,17 +147,21 @@ def _flush_each_line(stream: object) -> None:
         stream.reconfigure(line_buffering=True)
 
 
-def within(events: Iterable[Event], since: float | None, until: float | None) -> Iterator[Event]:
+def within(
+    events: Iterable[Event], since: float | None, until: float | None, *, keeps_marks: bool = False
+) -> Iterator[Event]:
     """Yield the events from `since` to `until` seconds, inclusive. None means no limit."""
     for event in events:
-        if (since is None or event.time >= since) and (until is None or event.time <= until):
+        is_within = (since is None or event.time >= since) and (until is None or event.time <= until)
+        if is_within or (keeps_marks and isinstance(event, Marked)):
             yield event
 
 
-def filtered(events: Iterable[Event], wanted: Filter) -> Iterator[Event]:
-    """Yield the frames that match the filter and all `BadBytes` events, dropping other events."""
+def filtered(events: Iterable[Event], wanted: Filter, *, keeps_marks: bool = False) -> Iterator[Event]:
+    """Yield the frames that match the filter, all `BadBytes` events, and optionally all `Marked` events."""
+    kept = (BadBytes, Marked) if keeps_marks else (BadBytes,)
     for event in events:
-        if wanted(event) if isinstance(event, FrameEvent) else isinstance(event, BadBytes):
+        if wanted(event) if isinstance(event, FrameEvent) else isinstance(event, kept):
             yield event
 
 
