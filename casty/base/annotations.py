@@ -122,6 +122,15 @@ def value_of(alias: TypeAliasType) -> object:
         return None
 
 
+def resolve_alias(alias: TypeAliasType) -> object:
+    """Return the target of a type alias like `value_of`, but with any quoted names resolved, if possible."""
+    value = value_of(alias)
+    try:
+        return _resolve(value, dict(vars(sys.modules[alias.__module__ or ""])))
+    except Exception:
+        return value
+
+
 def bounds_of(variable: TypeVar) -> tuple[object, ...]:
     """Return a type variable's constraints or its bound, or nothing if it has none that can be resolved."""
     try:

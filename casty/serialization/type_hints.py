@@ -14,8 +14,8 @@ from casty.base.annotations import (
     is_type_alias,
     is_typeddict,
     partial_hints_of,
+    resolve_alias,
     resolve_in,
-    value_of,
 )
 from casty.serialization.dataclass_codec import is_sendable_class
 from casty.serialization.records import is_record, is_validated, record_fields
@@ -64,7 +64,7 @@ def declared_classes(cls: type) -> set[type]:
 def _parts(hint: Any) -> Iterator[object]:
     """Yield the components of a type hint, such as union members, type arguments or field annotations."""
     if is_type_alias(hint):
-        yield value_of(hint)
+        yield resolve_alias(hint)
     elif isinstance(hint, TypeVar):
         yield from bounds_of(hint)
     elif isinstance(hint, NewType):

@@ -182,8 +182,9 @@ class Turn(typing_extensions.TypedDict):
 
 
 Blocks = typing_extensions.TypeAliasType("Blocks", list[Block])  # noqa: UP040  # the backport is the subject
+Quoted = typing_extensions.TypeAliasType("Quoted", "Block | list[Quoted]")  # noqa: UP040
 
 
-@pytest.mark.parametrize("hint", [Turn, Blocks])
+@pytest.mark.parametrize("hint", [Turn, Blocks, Quoted])
 def test_classes_inside_the_hints_of_typing_extensions_are_declared(hint: object) -> None:
     assert classes_in([hint]) == {Block}
