@@ -46,6 +46,9 @@ class Address(NamedTuple):
 
 def parse_address(text: str) -> Address:
     """Parse ``host:port`` or ``[v6]:port``. Raise ValueError if the text is not a valid address."""
+    if "://" in text:
+        msg = f"an address must be host:port, without a scheme such as http://, not {text!r:.80}"
+        raise ValueError(msg)
     host, _, port = text.rpartition(":")
     if not _PORT.fullmatch(port) or not 0 < int(port) < 65536:
         msg = f"an address must be host:port or [v6]:port with a port from 1 to 65535, not {text!r:.80}"
@@ -54,9 +57,7 @@ def parse_address(text: str) -> Address:
         host = host[1:-1]
     elif ":" in host:
         if Address(host, 0).is_name:
-            msg = (
-                f"an address must be host:port or [v6]:port, without a scheme such as http://, not {text!r:.80}"
-            )
+            msg = f"an address must be host:port or [v6]:port, not {text!r:.80}"
         else:
             msg = f"an IPv6 address needs brackets: write [{host}]:{port}, not {text!r:.80}"
         raise ValueError(msg)
@@ -80,5 +81,13 @@ def parse_seeds(seeds: Iterable[str | Address]) -> tuple[Address, ...]:
     if isinstance(given, str | bytes | Address) or not isinstance(given, Iterable):
         msg = f"seeds must be a collection of addresses, not {shown_value(given)}"
         raise TypeError(msg)
-    texts = [str(seed) if isinstance(seed, Address) else checked_text("each of seeds", seed) for seed in seeds]
-    return tuple(map(parse_address, texts))
+    return tuple(map(_parse_seed, seeds))
+
+
+def _parse_seed(seed: str | Address) -> Address:
+    if not isinstance(seed, Address):
+        return parse_address(checked_text("each of seeds", seed))
+    if seed.port == 0:
+        msg = f"the seed {seed} has no port yet; start that node before you read its `listen`"
+        raise ValueError(msg)
+    return parse_address(str(seed))
