@@ -8,8 +8,9 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
+from conformance.trace.record import Marked
 from wire_dump.read.capture import SkipCounter
-from wire_dump.read.events import BadBytes, Event, FrameEvent, Marked
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_captures, open_source
 from wire_dump.read.tls import TlsReporter
