@@ -217,7 +217,7 @@ class Increments:
         self.confirmed: list[int] = []
         """The new value of each increment that got the reply "ok"."""
         self.unanswered: list[int] = []
-        """The new value of each increment that has got no reply."""
+        """The new value of each increment that has no reply yet."""
 
     async def run(self, port: int, *, until_count: int) -> None:
         async with connected(port) as client:

@@ -136,7 +136,7 @@ class Odd(Enum):
     [
         (Add, {Add}),
         (Add | None, {Add}),
-        (Alias, {Get}),
+        (Alias, {Get, Add}),
         (Broken, set()),
         (Wrong, set()),
         (Annotated[Add, Item("an annotation", 1.0)], {Add}),
