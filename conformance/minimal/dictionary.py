@@ -34,6 +34,8 @@ class Dictionary:
             return reply(self.failure("bad_request", error.text))
         if self.raft.role != "leader":
             return reply(self.failure("not_leader", "this node is not the leader"))
+        # Even a get goes through the log. A leader may have been deposed without knowing it, and its own
+        # state would then be stale (paper §8).
         self.clients[len(self.raft.disk.log) + 1] = reply
         return self.raft.append("command", data)
 
@@ -55,13 +57,16 @@ class Dictionary:
 
     def fail_pending(self) -> None:
         """Tell all waiting clients that their outcome is unknown, because this node is no longer the leader."""
+        # The next leader may commit their entries or replace them. A client that kept waiting for its index
+        # could get the result of another command.
         for reply in self.clients.values():
             reply(self.failure("uncertain", "this node is no longer the leader"))  # COMMIT-4
         self.clients.clear()
 
     def failure(self, code: str, text: str) -> dict[str, object]:
-        is_led = self.raft.role == "follower" and self.raft.leader not in (None, self.raft.me)
-        leader = self.raft.leader.node_id if self.raft.leader and is_led else None
+        leader = None
+        if self.raft.role == "follower" and self.raft.leader and self.raft.leader != self.raft.me:
+            leader = self.raft.leader.node_id
         return {"ok": False, "code": code, "definite": code != "uncertain", "leader": leader, "text": text}
 
 
@@ -74,7 +79,7 @@ def read_request(request: dict[Any, Any]) -> dict[str, Any]:
     names = {"get": [], "delete": [], "cas": ["expect", "value"]}.get(op, ["value"])
     types = {"incr": NUMBER, "append": (str,)}.get(op, VALUE)
     for name in names:
-        if type(request.get(name, ...)) not in types or not is_in_range(request[name]):
+        if name not in request or type(request[name]) not in types or not is_in_range(request[name]):
             raise Refused("KV-2", f"{op} needs {name}, one of {', '.join(each.__name__ for each in types)}")
     return {name: request[name] for name in ("op", "key", *names)}
 
@@ -95,7 +100,9 @@ def change(state: dict[str, Any], request: dict[str, Any]) -> object:
         case "get":
             return present
         case "delete":
-            return state.pop(key, ...) is not ...
+            existed = key in state
+            state.pop(key, None)
+            return existed
         case "put":
             result: object = None
         case "cas":

@@ -11,6 +11,7 @@ from values import NODE_ID, decode, encode
 from wire import Server, Struct, parse, read_configuration
 
 BOOTS_MAX: Final = 32
+HEAD_SIZE: Final = 12  # the three 32-bit numbers that start a record
 
 
 def die(status: int, text: str) -> NoReturn:
@@ -51,7 +52,7 @@ class Disk:
             self.open(self.path)
         if not NODE_ID.fullmatch(self.server.node_id):
             die(64, "CF_NODE_ID: expected 1 to 64 letters, digits, dots, underscores, colons or hyphens")
-        if self.server.node_id != (node_id or self.server.node_id):
+        if node_id and node_id != self.server.node_id:
             die(78, f"{self.path} belongs to the node {self.server.node_id}, not to {node_id}")
         if self.is_fresh:  # FORM-14
             self.server = Server(self.server.node_id, os.urandom(16))
@@ -70,8 +71,10 @@ class Disk:
             self.file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
             fcntl.flock(self.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             with open(path, "rb") as file:
-                os.ftruncate(self.file, self.load(file.read()))
-            for name in (directory, os.path.join(directory, os.pardir)):  # PERSIST-6
+                end = self.load(file.read())
+            os.ftruncate(self.file, end)  # a record appended after a torn one could never be read
+            # Unless the directories are synced too, a power cut can lose the whole file (PERSIST-6).
+            for name in (directory, os.path.join(directory, os.pardir)):
                 handle = os.open(name, os.O_RDONLY)
                 os.fsync(handle)
                 os.close(handle)
@@ -81,17 +84,20 @@ class Disk:
     def load(self, data: bytes) -> int:
         """Apply all records in the journal `data`, and return the offset after the last complete one."""
         at = 0
-        while at + 12 <= len(data):
+        while at + HEAD_SIZE <= len(data):
             size, checksum, head_checksum = struct.unpack_from(">III", data, at)
-            body = data[at + 12 : at + 12 + size]
+            body = data[at + HEAD_SIZE : at + HEAD_SIZE + size]
             is_head_valid = zlib.crc32(data[at : at + 8]) == head_checksum
-            if (is_head_valid and len(body) < size) or not any(memoryview(data)[at:]):
+            is_cut_short = is_head_valid and len(body) < size
+            is_rest_zeros = not any(memoryview(data)[at:])
+            if is_cut_short or is_rest_zeros:
                 break
+            # Skipping a damaged record could forget a vote or an acknowledged entry.
             if not is_head_valid or zlib.crc32(body) != checksum:
                 die(78, f"{self.path} is damaged at byte {at}: restore it, or delete it to join as a new node")
             self.revision += 1
             self.apply(parse("record", decode(body)))
-            at += 12 + size
+            at += HEAD_SIZE + size
         return at
 
     def write(self, **changes: Any) -> None:
@@ -106,6 +112,7 @@ class Disk:
                     raise OSError("the disk is full")
                 os.fsync(self.file)
             except OSError as error:
+                # A retry is unsafe: after a failed fsync, the kernel may drop the data and report success.
                 die(74, f"{self.path} cannot be written: {error}")
             self.revision += 1
         self.apply(record)
@@ -117,35 +124,45 @@ class Disk:
             self.boots.insert(0, (record.boot_id, self.revision))
         if record.term is not None:
             self.term = record.term
-            self.vote = record.vote
+            self.vote = record.vote  # a vote is valid for one term, so the two change together
         if record.entries is not None:  # they replace everything after an index
             self.log[record.after :] = record.entries
-            kept = {index: known for index, known in self.configurations.items() if index <= record.after}
-            added = enumerate(record.entries, record.after + 1)
-            new = {index: read_configuration(entry.data) for index, entry in added if entry.kind == "members"}
-            self.configurations = kept | new
+            # A configuration that is removed from the log no longer applies (thesis §4.1).
+            self.configurations = {
+                index: known for index, known in self.configurations.items() if index <= record.after
+            }
+            for index, entry in enumerate(record.entries, record.after + 1):
+                if entry.kind == "members":
+                    self.configurations[index] = read_configuration(entry.data)
         if record.directories:
             self.directories = {known.server: known for known in record.directories}
 
     def is_stale_directory(self, server: Server, hello: Struct) -> bool:
-        """Return whether a peer's hello shows that its data directory was rolled back (HELLO-11).
-
-        Also record the hello, so that later ones can be compared with it.
-        """
-        known = self.directories.setdefault(server, new_directory_record(server, []))
+        """Return whether a peer's hello shows that its data directory was rolled back (HELLO-11)."""
+        known = self.directories.get(server)
+        if known is None:
+            return False
         boots: list[tuple[bytes, int]] = hello.boots or []
         ids = [boot_id for boot_id, _ in boots]
-        is_stale = bool({hello.boot_id, *ids} & {*known.refused})
-        if hello.revision is not None and known.boot_id not in (b"", hello.boot_id) and not is_stale:
-            if known.boot_id in ids[1:]:  # the next start shows where the copy was made
-                is_stale = boots[ids.index(known.boot_id) - 1][1] <= known.revision
-            else:
-                is_stale = 0 < len(ids) < BOOTS_MAX or hello.revision <= known.revision
+        if any(boot_id in known.refused for boot_id in (hello.boot_id, *ids)):
+            return True
+        if hello.revision is None or known.boot_id in (b"", hello.boot_id):  # there is nothing to compare
+            return False
+        if known.boot_id in ids[1:]:  # the next start shows where the copy was made
+            _, next_start_revision = boots[ids.index(known.boot_id) - 1]
+            return bool(next_start_revision <= known.revision)
+        is_history_complete = 0 < len(ids) < BOOTS_MAX  # so it should have listed the known start
+        return is_history_complete or bool(hello.revision <= known.revision)
+
+    def remember_hello(self, server: Server, hello: Struct, is_stale: bool) -> None:
+        """Remember a peer's hello, to compare later ones with it. The next write makes this durable."""
+        known = self.directories.setdefault(server, new_directory_record(server, []))
         if is_stale and hello.boot_id not in known.earlier:
-            known.refused = [*dict.fromkeys([hello.boot_id, *known.refused])][:BOOTS_MAX]
+            without_duplicates = dict.fromkeys([hello.boot_id, *known.refused])
+            known.refused = list(without_duplicates)[:BOOTS_MAX]
         elif not is_stale and hello.revision is not None:
-            revision = max(hello.revision, known.revision if known.boot_id == hello.boot_id else 0)
+            is_same_boot = known.boot_id == hello.boot_id
+            known.revision = max(known.revision, hello.revision) if is_same_boot else hello.revision
             known.boot_id = hello.boot_id
-            known.revision = revision
-            known.earlier = ids
-        return is_stale
+            boots: list[tuple[bytes, int]] = hello.boots or []
+            known.earlier = [boot_id for boot_id, _ in boots]

@@ -73,11 +73,13 @@ class Node:
                 check_payload(value, is_user_value=True)
                 return self.deliver(link, name, value)
             message = parse(type, value)
-            check_payload(Map(pair for pair in value if type != "ASK_REQ" or pair[0] != "message"))
+            if type == "ASK_REQ":  # its message is a user value, which is checked below by other rules
+                value = Map((key, item) for key, item in value if key != "message")
+            check_payload(value)
             if type in RAFT:
                 self.raft.receive(link, message)
             elif type == "ASK_REQ":
-                check_payload(message.message, 2, is_user_value=True)
+                check_payload(message.message, level=2, is_user_value=True)
                 if message.timeout_ms != 0:  # MSG-4: each actor starts at once
                     self.deliver(link, name, message.message, message.id)
             elif type == "LOOKUP_REQ":
@@ -133,12 +135,19 @@ def read_settings() -> dict[str, str]:
             with open(path, encoding="utf-8") as file:
                 for name, value in json.load(file).items():
                     settings[name] = ",".join(value) if name == "seeds" else str(value)
-        settings |= {name: value for name in SETTINGS if (value := os.environ.get(f"CF_{name.upper()}"))}
+        for name in SETTINGS:
+            if value := os.environ.get(f"CF_{name.upper()}"):
+                settings[name] = value
         if not 0 < int(settings["heartbeat_ms"]) < int(settings["election_ms"]) or int(settings["n"]) < 1:
             raise ValueError("expected heartbeat_ms below election_ms, and n of at least 1")
     except (OSError, ValueError, AttributeError) as error:
         die(64, f"invalid settings: {error}")
     return settings
+
+
+def exit_on_eof() -> None:
+    sys.stdin.buffer.read()
+    os._exit(0)
 
 
 def main() -> None:
@@ -150,7 +159,7 @@ def main() -> None:
     if missing := set(os.environ.get("CF_CAPS", "").split(",")) - {"", *CAPABILITIES}:
         die(127, f"this node does not support {missing}")
     if os.environ.get("CF_EXIT_ON_EOF") == "1":
-        threading.Thread(target=lambda: (sys.stdin.buffer.read(), os._exit(0)), daemon=True).start()
+        threading.Thread(target=exit_on_eof, daemon=True).start()
     settings = read_settings()
     random.seed(settings["seed"] or None)
     return asyncio.run(Node(settings).run())

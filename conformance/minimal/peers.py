@@ -75,7 +75,8 @@ class Peers:
         self.dialled: dict[str, Link] = {}  # the outbound connections, by node id
         self.lost: list[Link] = []  # the connections that closed in the last three seconds
         self.targets: dict[str, DialTarget] = {}  # by address
-        self.announced = (0, 0.0)  # the last revision announced to peers, and when
+        self.announced_revision = 0  # the last revision announced to peers
+        self.announced_at = 0.0
         self.free_dials = asyncio.Semaphore(64)
 
     async def listen(self) -> str:
@@ -98,8 +99,9 @@ class Peers:
             elif now - max(link.heard, link.pinged) > PING_IDLE_SECONDS:
                 link.pinged = now
                 link.send("PING", id=0, pong=False)
-        if self.disk.revision > self.announced[0] and now - self.announced[1] > 0.5:  # PEER-11
-            self.announced = (self.disk.revision, now)
+        if self.disk.revision > self.announced_revision and now - self.announced_at > 0.5:  # PEER-11
+            self.announced_revision = self.disk.revision
+            self.announced_at = now
             self.announce(revision=self.disk.revision)
         for address, target in self.targets.items():
             is_idle = target.attempt is None or target.attempt.done()
@@ -181,8 +183,12 @@ class Peers:
         """Return the servers that will found the cluster, or an empty list until all are known (FORM-4)."""
         links = [link for link in self.links + self.lost if link.is_member]
         found = {self.me, *(link.server for link in links)}
-        is_complete = len(found) == len({server.node_id for server in found}) == self.size
-        return sorted(found) if is_complete and not any(link.cluster_id for link in links) else []
+        node_ids = {server.node_id for server in found}
+        if len(found) != self.size or len(node_ids) != self.size:
+            return []
+        if any(link.cluster_id for link in links):  # a cluster exists, and founding another would split it
+            return []
+        return sorted(found)
 
     def announce(self, **fields: Any) -> None:
         """Send all connected nodes a PEER_LIST with updated `fields` of this node, such as its revision."""
@@ -275,16 +281,17 @@ class Peers:
             voters = []
 
         def need(candidate: Link) -> tuple[bool, bool, bool]:
+            """Rank a process: first a voter, then any other member, then one that knows the cluster's id."""
             return (
                 candidate.server in voters,
                 candidate.server in voters + others,
                 candidate.cluster_id is not None,
             )
 
-        if any(
-            not link.is_member or candidate.server == link.server or need(candidate) >= need(link)
-            for candidate in incumbents
-        ):
+        def has_priority(incumbent: Link) -> bool:
+            return not link.is_member or incumbent.server == link.server or need(incumbent) >= need(link)
+
+        if any(has_priority(incumbent) for incumbent in incumbents):
             asked = monotonic()
             for other in incumbents:
                 other.send("PING", id=0, pong=False)
@@ -292,8 +299,11 @@ class Peers:
                 if any(other.heard > asked for other in incumbents):
                     raise Refused("HELLO-7", f"another process answers as {node_id}", "NODE_ID_IN_USE")
                 await asyncio.sleep(0.01)
-        if link.is_member and self.disk.is_stale_directory(link.server, link.hello):
-            raise STALE
+        if link.is_member:
+            is_stale = self.disk.is_stale_directory(link.server, link.hello)
+            self.disk.remember_hello(link.server, link.hello, is_stale)
+            if is_stale:  # it has forgotten votes and entries, so counting it could lose a committed command
+                raise STALE
         for other in incumbents:
             other.refuse(Refused("HELLO-12", f"another process is {node_id} now", "NODE_ID_IN_USE"))
             self.drop(other)

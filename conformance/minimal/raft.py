@@ -14,22 +14,35 @@ cluster like this:
 A `Link` is a connection, and a `Struct` is a message. The tables in wire.py list the fields of each message.
 
 All durable state is in `disk`, whose attributes change only after the change has been synced. Whatever a
-message
-promises is therefore durable before the message is sent (PERSIST-2, TERM-4, VOTE-4).
+message promises is therefore durable before the message is sent (PERSIST-2, TERM-4, VOTE-4).
+
+"Paper" means "In Search of an Understandable Consensus Algorithm" (extended version), by Ongaro and Ousterhout.
+"Thesis" means Ongaro's "Consensus: Bridging Theory and Practice". Ids such as VOTE-4 are rules of the spec.
 """
 
 import os
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import accumulate
 from time import monotonic
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from disk import Disk
 from peers import Peers
 from values import Refused, encode
 from wire import CHUNK_MAX, NUMBER_MAX, Link, Server, Struct, check_raft, read_configuration
+
+RESPONSE_TYPES: Final = {
+    "PRE_VOTE_REQUEST": "PRE_VOTE_RESPONSE",
+    "VOTE_REQUEST": "VOTE_RESPONSE",
+    "APPEND_ENTRIES_REQ": "APPEND_ENTRIES_RES",
+    "INSTALL_SNAPSHOT_REQ": "INSTALL_SNAPSHOT_RES",
+}
+ENTRY_OVERHEAD: Final = 64  # an upper bound on the bytes that an encoded entry needs besides its data
+
+
+def is_majority(servers: set[Server], group: list[Server]) -> bool:
+    return len(servers.intersection(group)) > len(group) // 2
 
 
 @dataclass
@@ -43,6 +56,18 @@ class Follower:
     acknowledged: int = 0  # the highest match in this term, even before it restarted
     is_informed: bool = False  # it knows that all its entries are committed
     in_flight: dict[int, Struct] = field(default_factory=dict)  # unanswered requests, by seq
+
+    def reconnect(self, link: Link) -> None:
+        """Switch to a new connection, and resume after the last entry known to have arrived (LEADER-7)."""
+        if self.link and self.link.hello.boot_id != link.hello.boot_id:
+            self.match = 0  # it restarted, perhaps from an old copy of its disk, so check its log again
+        if self.match > 0:
+            self.next = self.match + 1
+        elif self.acknowledged > 0:
+            self.next = self.acknowledged + 1
+        self.link = link
+        self.is_informed = False
+        self.in_flight = {}  # their responses would have come on the old connection
 
 
 class Raft:
@@ -62,8 +87,8 @@ class Raft:
         self.leader: Server | None = None  # the leader of the current term, if known
         self.leader_heard = 0.0
         self.commit = 0  # entries up to here are committed and applied
-        self.seq = 0
-        self.grants: set[Server] = set()
+        self.seq = 0  # numbers the requests, so that a response can name the one that it answers
+        self.grants: set[Server] = set()  # the votes or pre-votes of the current round
         self.followers: dict[Server, Follower] = {}
         self.last_heartbeat = 0.0
         self.restart_timer()
@@ -81,10 +106,9 @@ class Raft:
 
     @property
     def members(self) -> Struct:
-        """The latest configuration in the log, whether or not it is committed (MEMBERS-2).
+        """The latest configuration in the log, whether or not it is committed (paper §6, MEMBERS-2).
 
-        While the log is empty, its voters are the servers that will found the cluster, or none until all are
-        known.
+        While the log is empty, the voters are the servers that will found the cluster, once all are known.
         """
         if self.disk.log:
             return self.disk.configurations[max(self.disk.configurations)]
@@ -114,16 +138,20 @@ class Raft:
         """
         if not self.disk.log:
             return bool(self.founders) and servers.issuperset(self.founders)
-        groups = [group for group in (self.members.voters, self.members.outgoing) if group]
-        return all(len(servers.intersection(group)) > len(group) // 2 for group in groups)
+        # Joint consensus (paper §6). Servers learn of a change at different times. If the new voters alone
+        # were enough, they and the old voters could each elect a leader in the same term.
+        if self.members.outgoing and not is_majority(servers, self.members.outgoing):
+            return False
+        return is_majority(servers, self.members.voters)
 
     def continue_change(self) -> None:
-        """Take the next step of a membership change that an earlier leader started.
-
-        Each step appends a configuration, once the previous one and an entry of this term are committed
-        (MEMBERS-7).
-        """
-        if max(self.disk.configurations) > self.commit or self.term_at(self.commit) != self.disk.term:
+        """Take the next step of a membership change that an earlier leader started (MEMBERS-7)."""
+        # Until the joint configuration is committed, the old voters may still decide on their own.
+        # Leaving it now would let the new voters do so, too (paper §6).
+        if max(self.disk.configurations) > self.commit:
+            return
+        # Until it commits an entry of its own term, this leader's configuration may be out of date.
+        if self.term_at(self.commit) != self.disk.term:
             return
         if self.members.outgoing or self.members.newcomers:  # MEMBERS-8, MEMBERS-9
             self.append("members", encode(self.members.replace(outgoing=[], newcomers=[])))
@@ -139,18 +167,15 @@ class Raft:
     # Elections
 
     def restart_timer(self) -> None:
+        # With equal timeouts, servers would campaign together and split the vote again and again (paper §5.2).
         self.deadline = monotonic() + random.uniform(self.election, 2 * self.election)
 
     def tick(self) -> None:
         """Send heartbeats and act on expired timeouts. The node calls this every few milliseconds."""
         now = monotonic()
         if self.role == "leader":
-            alive = {
-                server
-                for server, follower in self.followers.items()
-                if now - follower.answered < 2 * self.election
-            }
-            if not self.is_quorum(alive | {self.me}):
+            # A leader that is cut off can commit nothing, and would keep its clients waiting (thesis §6.2).
+            if not self.has_heard_from_quorum(now):
                 return self.step_down()  # LEADER-4
             if now - self.last_heartbeat >= self.heartbeat:
                 self.last_heartbeat = now
@@ -160,18 +185,27 @@ class Raft:
             self.restart_timer()
         elif now >= self.deadline:
             self.restart_timer()
+            # Pre-vote (thesis §9.6). Without it, a server that is cut off would raise its term at every
+            # timeout, and depose a healthy leader with that term when it returns.
             self.role = "pre-candidate"
             self.ask_for_votes("PRE_VOTE_REQUEST")
         return None
+
+    def has_heard_from_quorum(self, now: float) -> bool:
+        alive = {self.me}
+        for server, follower in self.followers.items():
+            if now - follower.answered < 2 * self.election:
+                alive.add(server)
+        return self.is_quorum(alive)
 
     def may_campaign(self) -> bool:
         """Return whether this server may start an election.
 
         A non-voter with uncommitted entries may, because it could be the only server that can win (MEMBERS-5).
         """
-        return self.disk.term < NUMBER_MAX and (
-            self.me in self.voting_servers or len(self.disk.log) > self.commit
-        )
+        if self.disk.term >= NUMBER_MAX:  # the next term would not fit into a message
+            return False
+        return self.me in self.voting_servers or len(self.disk.log) > self.commit
 
     def campaign(self) -> None:
         self.role = "candidate"
@@ -181,6 +215,8 @@ class Raft:
 
     def vote(self, term: int, candidate: Server) -> None:
         """Store a vote. While the log is empty, it also commits this server to the founders (FORM-5)."""
+        # Sync before telling anyone. A server that forgot its vote in a crash could vote again in the same
+        # term, and two candidates could win (paper Figure 2).
         self.disk.write(term=term, vote=candidate, locked=self.founders)
         self.restart_timer()
 
@@ -189,8 +225,9 @@ class Raft:
         self.grants = set()
         term, index = self.last
         log = {"last_log_index": index, "last_log_term": term, "formation": index == 0}
-        for link in filter(None, map(self.peers.route, self.voting_servers)):
-            link.send(type, term=self.disk.term, seq=self.seq, **log, members=self.founders)
+        for server in self.voting_servers:
+            if link := self.peers.route(server):
+                link.send(type, term=self.disk.term, seq=self.seq, members=self.founders, **log)
         self.count_vote(self.me)
 
     def count_vote(self, voter: Server) -> None:
@@ -201,27 +238,60 @@ class Raft:
             else:
                 self.campaign()
 
+    def is_eligible(self, request: Struct) -> bool:
+        """Return whether a candidate meets the conditions that votes and pre-votes share."""
+        # The vote would be stored with the candidate's old term, erasing this server's newer term and vote.
+        if request.term < self.disk.term:
+            return False
+        # A server that voted for two lists of founders could help to found two clusters (FORM-5).
+        if request.members != self.founders:
+            return False
+        # The election restriction (paper §5.4.1). A committed entry is on a majority, so every winner needs a
+        # vote from a server that has it. Otherwise, a candidate that lacks it could win and overwrite it.
+        return (request.last_log_term, request.last_log_index) >= self.last
+
+    def may_vote_for(self, candidate: Server) -> bool:
+        """Return whether this server's vote in the current term is available to `candidate`."""
+        # Any two majorities share a server. If it voted twice, a term could have two leaders (paper §5.2).
+        # The same candidate may ask again, because the response may have been lost (VOTE-2).
+        if self.disk.vote not in (None, candidate):
+            return False
+        # Once a term has a leader, nobody else can win it. The paper does not need this check (VOTE-5).
+        return self.leader in (None, candidate)
+
+    def has_live_leader(self) -> bool:
+        if self.role == "leader":
+            return True
+        return self.leader is not None and monotonic() < self.leader_heard + self.election
+
+    def on_pre_vote_request(self, link: Link, request: Struct) -> None:
+        """Tell the sender whether it would get the vote in its next term, and store nothing (PREVOTE-2)."""
+        has_next_term = request.term < NUMBER_MAX
+        # If a live leader did not count, one server that cannot hear it could depose it (thesis §9.6).
+        is_granted = has_next_term and self.is_eligible(request) and not self.has_live_leader()
+        self.answer(link, request, vote_granted=is_granted)
+
     def on_vote_request(self, link: Link, request: Struct) -> None:
-        """Grant or deny a vote. For a pre-vote, only tell the sender whether it would get the vote."""
-        is_up_to_date = (request.last_log_term, request.last_log_index) >= self.last
-        is_granted = is_up_to_date and request.term >= self.disk.term and request.members == self.founders
-        if request.type == "PRE_VOTE_REQUEST":  # PREVOTE-2
-            has_leader = self.role == "leader" or (
-                self.leader and monotonic() < self.leader_heard + self.election
-            )
-            is_granted = is_granted and not has_leader and request.term < NUMBER_MAX
-        elif not {self.disk.vote, self.leader} <= {None, link.server}:  # VOTE-2, VOTE-5
-            is_granted = False
-        elif is_granted:
+        is_granted = self.is_eligible(request) and self.may_vote_for(link.server)
+        if is_granted:
             self.step_down()
             self.vote(request.term, link.server)
         self.answer(link, request, vote_granted=is_granted)
 
     def on_vote_response(self, link: Link, response: Struct) -> None:
-        role = "candidate" if response.type == "VOTE_RESPONSE" else "pre-candidate"
-        is_current = response.seq == self.seq and response.request_term == self.disk.term  # TERM-3
-        if response.vote_granted and is_current and role == self.role:
+        # A vote from an earlier round says nothing about this one: the voter may have chosen a rival since.
+        if response.seq != self.seq or response.request_term != self.disk.term:  # TERM-3
+            return
+        # A pre-vote promises nothing. If it counted as a vote, two candidates could win the same term.
+        expected_role = "candidate" if response.type == "VOTE_RESPONSE" else "pre-candidate"
+        if response.vote_granted and self.role == expected_role:
             self.count_vote(link.server)
+
+    def on_timeout_now(self, link: Link, message: Struct) -> None:
+        """Campaign at the leader's request (thesis §3.10, TRANSFER-2)."""
+        is_from_leader = message.term == self.disk.term and link.server == self.leader
+        if is_from_leader and self.disk.log and self.may_campaign():
+            self.campaign()  # a pre-vote would fail, because the others have just heard from the leader
 
     def step_down(self) -> None:
         if self.role == "leader":
@@ -232,11 +302,12 @@ class Raft:
     # The leader
 
     def become_leader(self) -> None:
-        """Become the leader, and append an entry of the new term, which commits earlier ones (COMMIT-1)."""
         self.role = "leader"
         self.leader = self.me
-        self.followers = {}
+        self.followers = {}  # other leaders may have overwritten what matched in an earlier term
         if self.disk.log:
+            # Earlier entries are committed only together with one of this term (see `advance_commit`).
+            # Without the no-op, they would stay uncommitted until a client sends a command (paper §8).
             self.append("noop", b"")
         else:
             self.append("members", encode(self.members.replace(cluster_id=os.urandom(16))))  # FORM-6
@@ -249,8 +320,9 @@ class Raft:
         """Send entries to each server that lacks some. With `is_heartbeat`, send a request to all."""
         others = {link.server for link in self.peers.links if self.gets_log(link)}
         for server in (self.all_servers | others) - {self.me}:
-            follower = self.followers.setdefault(server, Follower(len(self.disk.log), monotonic()))
-            self.send_entries(server, follower, is_heartbeat)
+            if server not in self.followers:
+                self.followers[server] = Follower(next=len(self.disk.log), answered=monotonic())
+            self.send_entries(server, self.followers[server], is_heartbeat)
         self.advance_commit()
 
     def gets_log(self, link: Link) -> bool:
@@ -267,13 +339,8 @@ class Raft:
         link = self.peers.route(server)
         if link is None:
             return
-        if link is not follower.link:  # a new connection: requests in flight are lost (LEADER-7)
-            if follower.link and follower.link.hello.boot_id != link.hello.boot_id:
-                follower.match = 0
-            follower.next = (follower.match or follower.acknowledged or follower.next - 1) + 1
-            follower.link = link
-            follower.is_informed = False
-            follower.in_flight = {}
+        if link is not follower.link:
+            follower.reconnect(link)
         if not self.listens_to(link):  # a fresh server, which accepts the log from entry 1 on (FORM-13)
             follower.next = 1
             follower.in_flight = {}
@@ -284,52 +351,82 @@ class Raft:
             previous = follower.next - 1
             head = {"term": self.disk.term, "seq": self.seq, "leader_commit": self.commit}
             log = {"prev_log_index": previous, "prev_log_term": self.term_at(previous), "entries": entries}
-            request = follower.in_flight[self.seq] = link.send("APPEND_ENTRIES_REQ", **head, **log)
+            request = link.send("APPEND_ENTRIES_REQ", **head, **log)
+            # These two are not sent. `on_append_response` needs them to interpret the response.
             request.end = previous + len(entries)
             request.acknowledged = follower.acknowledged
+            follower.in_flight[self.seq] = request
             follower.next = request.end + 1
 
     def entries_from(self, index: int) -> list[Struct]:
         """Return the entries from `index` on that fit into one request, but at least one (LEADER-8)."""
-        entries = self.disk.log[index - 1 :]
-        sizes = accumulate(len(entry.data) + 64 for entry in entries)
-        return entries[: max(1, sum(size <= CHUNK_MAX for size in sizes))]
+        entries: list[Struct] = []
+        size = 0
+        for entry in self.disk.log[index - 1 :]:
+            size += len(entry.data) + ENTRY_OVERHEAD
+            if entries and size > CHUNK_MAX:
+                break
+            entries.append(entry)
+        return entries
 
     def on_append_response(self, link: Link, response: Struct) -> None:
         follower = self.followers.get(link.server)
         if self.role != "leader" or follower is None or follower.link is not link:
-            return None
-        sent = (
-            follower.in_flight.get(response.seq) if response.request_term == self.disk.term else None
-        )  # TERM-3
+            return
+        # A response from an earlier term describes a log that may have been overwritten since. Counting it
+        # could commit an entry that no majority has (TERM-3).
+        if response.request_term != self.disk.term:
+            return
+        sent = follower.in_flight.get(response.seq)
         if sent is None or response.match_index > sent.end:  # LEADER-6
-            return None
+            return
         follower.answered = monotonic()
         if response.success:
-            follower.match = max(follower.match, response.match_index)
-            follower.acknowledged = max(follower.acknowledged, response.match_index)
-            if response.match_index == sent.end:
-                follower.is_informed = sent.leader_commit >= sent.end
-                del follower.in_flight[response.seq]
-            self.advance_commit()
-            return self.send_entries(link.server, follower)
-        hint = response.conflict_index
+            self.on_entries_accepted(link, follower, sent, response.match_index)
+        else:
+            self.on_entries_rejected(link, follower, sent, response.conflict_index)
+
+    def on_entries_accepted(self, link: Link, follower: Follower, sent: Struct, match_index: int) -> None:
+        # A late response must not undo the progress that a newer one reported (LEADER-6).
+        follower.match = max(follower.match, match_index)
+        follower.acknowledged = max(follower.acknowledged, match_index)
+        if match_index == sent.end:
+            follower.is_informed = sent.leader_commit >= sent.end
+            del follower.in_flight[sent.seq]
+        self.advance_commit()
+        self.send_entries(link.server, follower)
+
+    def on_entries_rejected(self, link: Link, follower: Follower, sent: Struct, hint: int | None) -> None:
+        """Retry from an earlier entry, to find the point where the two logs match (paper §5.3, LEADER-5)."""
         previous = sent.prev_log_index
-        if hint and 0 < previous <= sent.acknowledged and link.server in self.all_servers:  # LEADER-10
+        # Raft assumes that synced data survives. A follower that lacks an entry that it acknowledged could
+        # help to elect a leader without that entry, even if it is committed (LEADER-10).
+        if hint and 0 < previous <= sent.acknowledged and link.server in self.all_servers:
             follower.match = 0
-            return self.peers.refuse_lost_data(link)
+            self.peers.refuse_lost_data(link)
+            return
         follower.in_flight.clear()
-        follower.next = max(follower.match + 1, min(previous, hint or previous))  # LEADER-5
-        if follower.next <= previous:  # otherwise, the next heartbeat tries again
+        retry_from = min(hint, previous) if hint else previous
+        follower.next = max(retry_from, follower.match + 1)
+        # Repeating the same request at once would be a busy loop, so that is left to the next heartbeat.
+        if follower.next <= previous:
             self.send_entries(link.server, follower)
-        return None
+
+    def quorum_index(self) -> int:
+        """Return the highest index up to which a quorum has stored the leader's log, or 0."""
+        match = {server: follower.match for server, follower in self.followers.items()}
+        match[self.me] = len(self.disk.log)  # the leader may count itself, because its whole log is synced
+        for index in sorted(match.values(), reverse=True):
+            holders = {server for server in match if match[server] >= index}
+            if self.is_quorum(holders):
+                return index
+        return 0
 
     def advance_commit(self) -> None:
-        """Commit the last entry that a quorum has stored, if it belongs to the current term (COMMIT-1)."""
-        match = {server: follower.match for server, follower in self.followers.items()}
-        match[self.me] = len(self.disk.log)
-        indexes = sorted({*match.values()}, reverse=True)
-        index = next((at for at in indexes if self.is_quorum({each for each in match if match[each] >= at})), 0)
+        """Commit the last entry that a quorum has stored, and with it all earlier ones (COMMIT-1)."""
+        index = self.quorum_index()
+        # An entry of an earlier term is not safe even on a majority: a server whose last entry has a later
+        # term can still win an election and overwrite it (paper §5.4.2, Figure 8).
         if self.term_at(index) == self.disk.term:
             self.apply(index)
 
@@ -337,23 +434,28 @@ class Raft:
 
     def on_append_request(self, link: Link, request: Struct) -> None:
         """Handle AppendEntries: store the leader's entries if they continue this log, and respond."""
-        is_leader = self.is_leader(link, request)
-        previous = request.prev_log_index
-        last = len(self.disk.log)
-        if is_leader and previous <= last and self.try_append(link, request):
-            end = previous + len(request.entries)
-            self.answer(link, request, success=True, match_index=end)
-            self.apply(min(request.leader_commit, end))  # APPEND-5
+        if not self.try_follow(link, request):
+            self.answer(link, request, success=False, match_index=0)
+        elif request.prev_log_index > len(self.disk.log):  # the entries would leave a gap
+            self.answer(link, request, success=False, match_index=0, conflict_index=len(self.disk.log) + 1)
+        elif not self.try_append(link, request):
+            self.answer(link, request, success=False, match_index=0)
         else:
-            hint = last + 1 if is_leader and previous > last else None
-            self.answer(link, request, success=False, match_index=0, conflict_index=hint)
+            end = request.prev_log_index + len(request.entries)
+            self.answer(link, request, success=True, match_index=end)
+            # This request proves that the logs match only up to `end`. Later entries may be left over from a
+            # deposed leader, and the cluster may have committed others instead (paper Figure 2, APPEND-5).
+            self.apply(min(request.leader_commit, end))
 
-    def is_leader(self, link: Link, request: Struct) -> bool:
-        """Return whether the sender leads the current term. If so, restart the election timer (ELECT-2)."""
+    def try_follow(self, link: Link, request: Struct) -> bool:
+        """Accept the sender as leader and restart the election timer (ELECT-2), or return False."""
+        # A deposed leader could overwrite entries that its successor has committed (paper §5.1).
         if request.term < self.disk.term:
             return False
-        is_binding = self.disk.configurations or monotonic() - self.leader_heard < self.election  # MEMBERS-14
-        if is_binding and self.leader not in (None, link.server):
+        has_other_leader = self.leader not in (None, link.server)
+        # A server without a log is in no cluster yet, so it may give up on a silent leader (MEMBERS-14).
+        may_switch = not self.disk.log and monotonic() - self.leader_heard >= self.election
+        if has_other_leader and not may_switch:
             link.refuse(Refused("APPEND-10", f"another server leads term {request.term}", "TWO_LEADERS"))
             return False
         self.leader = link.server
@@ -363,25 +465,34 @@ class Raft:
         return True
 
     def try_append(self, link: Link, request: Struct) -> bool:
-        """Store a request's entries if they continue this log, and return whether it now contains them.
-
-        Existing entries are removed only if they conflict with the new ones (APPEND-3).
-        """
+        """Store a request's entries if they continue this log, and return whether it now contains them."""
         if not self.is_of_cluster(link, request):
             link.refuse(Refused("FORM-8", "the entries belong to another cluster", "BAD_FORMATION"))
             return False
-        previous = request.prev_log_index
-        last = len(self.disk.log)
-        terms = enumerate([request.prev_log_term, *(entry.term for entry in request.entries)], previous)
-        new = next((index for index, term in terms if index > last or term != self.term_at(index)), None)
-        if new is None:
+        index = self.first_difference(request)
+        # Truncate only at a conflict (paper §5.3, APPEND-3). A delayed request may end before this log does.
+        # Cutting the log there would drop entries that the leader has already counted toward a commit.
+        if index is None:
             return True
-        if new <= self.commit:
-            link.refuse(Refused("APPEND-6", f"entry {new} is committed here", "COMMITTED_CONFLICT"))
-        if new <= max(previous, self.commit):
+        if index <= self.commit:  # no correct leader asks for this (paper §5.4.3)
+            link.refuse(Refused("APPEND-6", f"entry {index} is committed here", "COMMITTED_CONFLICT"))
             return False
-        self.store(new - 1, request.entries[new - previous - 1 :])
+        # The consistency check (paper §5.3). If the preceding entry differs, appending would keep a deposed
+        # leader's entries below the new ones, and this server would apply other commands than the rest.
+        if index == request.prev_log_index:
+            return False
+        already_stored = index - request.prev_log_index - 1
+        self.store(after=index - 1, entries=request.entries[already_stored:])
         return True
+
+    def first_difference(self, request: Struct) -> int | None:
+        """Return the first index from `prev_log_index` on where this log differs from a request, or None."""
+        if self.term_at(request.prev_log_index) != request.prev_log_term:
+            return int(request.prev_log_index)
+        for index, entry in enumerate(request.entries, request.prev_log_index + 1):
+            if index > len(self.disk.log) or self.term_at(index) != entry.term:
+                return index
+        return None
 
     def is_of_cluster(self, link: Link, request: Struct) -> bool:
         """Return whether the configurations in a request belong to this server's cluster (FORM-8, FORM-13)."""
@@ -392,33 +503,40 @@ class Raft:
         ids = {members.cluster_id for members in found}
         if self.disk.is_fresh:
             return ids == {link.cluster_id} and request.leader_commit > 0 and self.me not in founders
-        is_own_id = ids == {self.members.cluster_id or found[0].cluster_id}
-        return is_own_id and (request.prev_log_index > 0 or founders == self.founders)
+        if request.prev_log_index == 0 and founders != self.founders:
+            return False
+        own_id = self.members.cluster_id or found[0].cluster_id  # a founder learns the id from entry 1
+        return ids == {own_id}
 
     def store(self, after: int, entries: list[Struct]) -> None:
         """Durably replace all log entries after the index `after` with `entries`."""
+        # Sync before acknowledging. The leader counts this copy toward a commit, so losing it in a crash
+        # could leave a committed entry on a minority, and a later leader without it (paper Figure 2).
         self.disk.write(after=after, entries=entries)
         if after == 0:
             self.peers.announce(cluster_id=self.members.cluster_id)  # before its next request (PEER-20)
 
     def apply(self, commit: int) -> None:
         """Apply the entries up to the index `commit`, in order (COMMIT-3)."""
+        # A new leader may report a lower index. Going back to it would apply commands twice.
         while self.commit < commit:
             self.commit += 1
             self.on_commit(self.commit, self.disk.log[self.commit - 1])
 
     def on_snapshot_request(self, link: Link, request: Struct) -> None:
         """Refuse a snapshot, unless this server has already committed all entries that it covers (SNAP-7)."""
-        is_installed = self.is_leader(link, request) and request.last_included_index <= self.commit
-        offset = request.size if is_installed else 0
+        is_following = self.try_follow(link, request)
         index = request.last_included_index
+        # The log stays as it is: entries after the snapshot may already count toward a commit (paper §7).
+        is_installed = is_following and index <= self.commit
+        offset = request.size if is_installed else 0
         self.answer(link, request, last_included_index=index, offset=offset, installed=is_installed)
 
     # Messages
 
     def answer(self, link: Link, request: Struct, **fields: Any) -> None:
         """Send a response that echoes the request's term and `seq`, which identify it (TERM-3)."""
-        type = request.type.replace("REQUEST", "RESPONSE").replace("_REQ", "_RES")
+        type = RESPONSE_TYPES[request.type]
         link.send(type, term=self.disk.term, request_term=request.term, seq=request.seq, **fields)
 
     def listens_to(self, link: Link) -> bool:
@@ -426,32 +544,40 @@ class Raft:
         if self.disk.is_fresh:
             return link.is_member
         announced = {each.cluster_id for each in self.peers.links if each.server == link.server} - {None}
-        return self.members.cluster_id in (None, *announced) if announced else link.server in self.all_servers
+        if not announced:
+            return link.server in self.all_servers
+        return self.members.cluster_id is None or self.members.cluster_id in announced
 
     def receive(self, link: Link, message: Struct) -> None:
         check_raft(message)
-        type = message.type
-        is_vote = "VOTE_REQUEST" in message.type
         if not self.listens_to(link):
-            if "_REQ" in type:
+            if message.type in RESPONSE_TYPES:  # it is a request
                 link.refuse_once(Refused("FORM-7", "you are not a member of this cluster", "NOT_A_MEMBER"))
             return
-        if self.disk.is_fresh and is_vote and (message.formation, message.members) != (True, self.founders):
-            return  # FORM-4
-        if message.term > self.disk.term and type not in ("PRE_VOTE_REQUEST", "TIMEOUT_NOW"):  # TERM-1
-            self.disk.write(term=message.term)
+        if self.disk.is_fresh and message.type in ("PRE_VOTE_REQUEST", "VOTE_REQUEST"):
+            has_same_founders = message.members == self.founders
+            if not (message.formation and has_same_founders):  # FORM-4
+                return
+        # A higher term means that another server may lead by now (paper §5.1, TERM-1). A pre-vote request is
+        # exempt, or merely asking would depose the leader.
+        if message.term > self.disk.term and message.type not in ("PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
+            self.disk.write(term=message.term, vote=None)
             self.leader = None
             self.step_down()
-        is_of_leader = (message.term, link.server) == (self.disk.term, self.leader)
-        if is_vote:
-            self.on_vote_request(link, message)
-        elif "VOTE_RESPONSE" in type:
-            self.on_vote_response(link, message)
-        elif type == "APPEND_ENTRIES_REQ":
-            self.on_append_request(link, message)
-        elif type == "APPEND_ENTRIES_RES":
-            self.on_append_response(link, message)
-        elif type == "INSTALL_SNAPSHOT_REQ":
-            self.on_snapshot_request(link, message)
-        elif type == "TIMEOUT_NOW" and is_of_leader and self.disk.log and self.may_campaign():
-            self.campaign()  # TRANSFER-2
+        match message.type:
+            case "PRE_VOTE_REQUEST":
+                self.on_pre_vote_request(link, message)
+            case "VOTE_REQUEST":
+                self.on_vote_request(link, message)
+            case "PRE_VOTE_RESPONSE" | "VOTE_RESPONSE":
+                self.on_vote_response(link, message)
+            case "APPEND_ENTRIES_REQ":
+                self.on_append_request(link, message)
+            case "APPEND_ENTRIES_RES":
+                self.on_append_response(link, message)
+            case "INSTALL_SNAPSHOT_REQ":
+                self.on_snapshot_request(link, message)
+            case "TIMEOUT_NOW":
+                self.on_timeout_now(link, message)
+            case _:
+                pass  # INSTALL_SNAPSHOT_RES: this node sends no snapshots

@@ -105,9 +105,15 @@ def check_value(value: object) -> Hashable:
                 is_valid = has_valid_form(code, body)
             if not is_valid:
                 raise Refused("VALUE-4", f"an unknown extension {code}, or a wrong body", "BAD_MESSAGE")
-            if code == 13 or (code == 14 and body[1] == 0):
-                return int.from_bytes(data, signed=True) if code == 13 else parts[0]
-            return ... if code == 4 or ... in parts else (code, frozenset(parts) if code == 5 else tuple(parts))
+            if code == 13:  # a big integer
+                return int.from_bytes(data, signed=True)
+            if code == 14 and body[1] == 0:  # a complex number that equals its real part
+                return parts[0]
+            if code == 4 or ... in parts:  # a set, or a value with an unhashable part
+                return ...
+            if code == 5:  # a frozenset, in which the order does not matter
+                return code, frozenset(parts)
+            return code, tuple(parts)
         case float() if math.isnan(value):
             return math.nan  # one object, which a set finds again
         case int() | float() | str() | bytes() | None:

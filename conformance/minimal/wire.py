@@ -74,8 +74,9 @@ class Struct(SimpleNamespace):
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         """Iterate over the fields to send. None is omitted, except as the `value` of a successful ASK_RES."""
-        pairs = vars(self).items()
-        return (pair for pair in pairs if pair[1] is not None or (pair[0] == "value" and not self.code))
+        for name, value in vars(self).items():
+            if value is not None or (name == "value" and not self.code):
+                yield name, value
 
     def replace(self, **fields: Any) -> "Struct":
         return Struct(self.type, **vars(self) | fields)
@@ -109,29 +110,31 @@ def read(type: str, value: Any) -> Any:
             return value
     elif type in ("entry", "directory"):
         return parse(type, value)
-    elif isinstance(value, Array) and type[0] == "[":
+    elif isinstance(value, Array) and type.startswith("["):
         return [read(type[1:-1], item) for item in value]
-    elif isinstance(value, Array) and type in ("members", "servers"):  # sorted; servers may be empty
+    elif isinstance(value, Array) and type in ("members", "servers"):
         servers = [read("server", item) for item in value]
         ids = [server.node_id for server in servers]
-        if (type == "members") <= len(ids) <= MEMBERS_MAX and ids == sorted({*ids}):
+        minimum = 1 if type == "members" else 0
+        is_sorted_and_unique = ids == sorted(set(ids))
+        if minimum <= len(ids) <= MEMBERS_MAX and is_sorted_and_unique:
             return servers
     elif isinstance(value, Array) and len(value) == len(FIELDS[type]):
-        parts = [read(*pair) for pair in zip(FIELDS[type].values(), value, strict=True)]
+        parts = [read(kind, item) for kind, item in zip(FIELDS[type].values(), value, strict=True)]
         return Server(*parts) if type == "server" else parts
     raise Refused("PAYLOAD-2", f"expected a value of the type {type}")
 
 
 def parse(type: str, payload: object) -> Struct:
     """Convert a decoded map to the message or struct `type`, ignoring unknown keys (PAYLOAD-1)."""
-    if not isinstance(payload, Map) or [key for key, _ in payload if not isinstance(key, str)]:
+    if not isinstance(payload, Map) or not all(isinstance(key, str) for key, _ in payload):
         raise Refused("PAYLOAD-1", f"{type} is not a map with str keys")
     given = dict(payload)
     found = Struct(type)
     for name, kind in FIELDS[type].items():
         if name in given:
             setattr(found, name, read(kind.rstrip("?"), given[name]))
-        elif kind[-1] != "?":
+        elif not kind.endswith("?"):
             raise Refused("PAYLOAD-2", f"{type}.{name} is missing")
     return found
 
@@ -154,12 +157,16 @@ def check_raft(message: Struct) -> None:
             raise Refused("SNAP-11", "a snapshot of no entry, or a chunk that is too large")
     elif message.type == "APPEND_ENTRIES_REQ":
         terms = [message.prev_log_term, *(entry.term for entry in message.entries), message.term]
-        if (message.entries and terms != sorted(terms)) or message.prev_log_index == 0 < message.prev_log_term:
+        do_terms_decrease = bool(message.entries) and terms != sorted(terms)
+        has_term_before_log = message.prev_log_index == 0 and message.prev_log_term > 0
+        if do_terms_decrease or has_term_before_log:
             raise Refused("APPEND-9", "the entries have impossible terms")
         for index, entry in enumerate(message.entries, message.prev_log_index + 1):
-            lists = read_configuration(entry.data) if entry.kind == "members" else None
-            is_first = lists is not None and not (lists.outgoing or lists.learners or lists.newcomers)
-            if (index == 1 and not is_first) or (entry.kind == "noop" and entry.data):
+            lists_only_voters = False
+            if entry.kind == "members":
+                members = read_configuration(entry.data)
+                lists_only_voters = not (members.outgoing or members.learners or members.newcomers)
+            if (index == 1 and not lists_only_voters) or (entry.kind == "noop" and entry.data):
                 raise Refused("FORM-8", f"entry {index} cannot be of kind {entry.kind}")
 
 
@@ -195,9 +202,10 @@ class Link:
     async def read(self, limit: int = FRAME_MAX) -> tuple[int, str, bytes]:
         """Read the next frame, of at most `limit` bytes, and return its type number, name and payload."""
         self.allowed = limit
-        number, size = struct.unpack(">BH", await self.read_bytes(3))
-        name = await self.read_bytes(size)
-        payload = await self.read_bytes(int.from_bytes(await self.read_bytes(4)))
+        number, name_size = struct.unpack(">BH", await self.read_bytes(3))
+        name = await self.read_bytes(name_size)
+        payload_size = int.from_bytes(await self.read_bytes(4))
+        payload = await self.read_bytes(payload_size)
         try:
             return number, name.decode(), payload
         except UnicodeDecodeError:

@@ -178,9 +178,9 @@ def test_voter_that_follows_figure_2_only_deviates(tmp_path: Path, monkeypatch: 
     ignore_lag(monkeypatch)
     node = shutil.copytree(ROOT / "conformance" / "minimal", tmp_path / "node")
     source = (node / "raft.py").read_text(encoding="utf-8")
-    check = "{self.disk.vote, self.leader}"
+    check = "return self.leader in (None, candidate)"
     assert source.count(check) == 1
-    (node / "raft.py").write_text(source.replace(check, "{self.disk.vote}"), encoding="utf-8")
+    (node / "raft.py").write_text(source.replace(check, "return True"), encoding="utf-8")
     command = [sys.executable, str(node / "node.py")]
     settings = settings_for(command, tmp_path / "out", caps=frozenset({"prevote", "checkquorum"}), scale=3)
     outcome = run_case(load()["E-36"], settings)

@@ -294,8 +294,9 @@ def test_model_finds_shrinks_and_replays_a_planted_bug(tmp_path: Path) -> None:
     """The random model test detects a node that votes for any log, and shrinks the failure to one that
     replays.
     """
+    election_restriction = "return (request.last_log_term, request.last_log_index) >= self.last"
     for path in (Path(conformance.__file__).parent / "minimal").glob("*.py"):
-        source = path.read_text().replace("is_granted = is_up_to_date and ", "is_granted = ")
+        source = path.read_text().replace(election_restriction, "return True")
         (tmp_path / path.name).write_text(source)
     case, command = load()["Z-01"], (sys.executable, str(tmp_path / "node.py"))
     settings = settings_for(command, tmp_path / "found")
