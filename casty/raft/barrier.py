@@ -22,10 +22,10 @@ from collections.abc import Hashable
 from casty.raft.events import Passed
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.state import Barrier, State
-from casty.raft.types import Term
+from casty.raft.types import ConnectionHandle, Term
 
 
-def set_barrier(state: State, key: Hashable, via: Hashable | None) -> None:
+def set_barrier(state: State, key: Hashable, via: ConnectionHandle) -> None:
     """Register the catch-up barrier identified by `key`, unless it already exists.
 
     `via`, if given, is a connection on which all further requests were sent after the caller began to wait.
@@ -33,7 +33,7 @@ def set_barrier(state: State, key: Hashable, via: Hashable | None) -> None:
     """
     barrier = state.barriers.setdefault(key, Barrier())
     if via is not None:
-        barrier.vias.add(via)
+        barrier.connections.add(via)
 
 
 def lift_barrier(state: State, key: Hashable) -> None:
@@ -41,12 +41,13 @@ def lift_barrier(state: State, key: Hashable) -> None:
     state.barriers.pop(key, None)
 
 
-def record_leader_commit(state: State, request: AppendEntriesRequest, via: object) -> None:
+def record_leader_commit(state: State, request: AppendEntriesRequest, via: ConnectionHandle) -> None:
     """Record the commit index reported by the leader of the current term."""
     state.leader_commit = max(state.leader_commit, request.leader_commit)
     state.leader_commit_term = request.term
     for barrier in state.barriers.values():
-        if barrier.target is None and via in barrier.vias:
+        # A request that was sent before the call could report a commit index that was outdated by then.
+        if barrier.target is None and via in barrier.connections:
             barrier.target = request.leader_commit, request.term
 
 
@@ -55,13 +56,13 @@ def pass_barriers(state: State) -> None:
     passed = [key for key, barrier in state.barriers.items() if _is_passed(state, barrier)]
     for key in passed:
         del state.barriers[key]
-        state.out.passed.append(Passed(key, state.commit_index))
+        state.out.passed_barriers.append(Passed(key, state.commit_index))
 
 
-def would_pass(state: State) -> bool:
-    """Return whether a new catch-up barrier would pass immediately.
+def has_committed_as_leader(state: State) -> bool:
+    """Return whether this server is the leader, and has committed an entry of its own term.
 
-    This is true only on a leader that has committed an entry in its current term.
+    Only then does its commit index cover everything that earlier leaders have committed (paper §8).
     """
     return state.leadership is not None and _has_committed_since(state, state.leadership.term)
 
@@ -79,7 +80,7 @@ def awaits_replacement(state: State) -> bool:
 
 def _is_passed(state: State, barrier: Barrier) -> bool:
     if state.leadership is not None:
-        return would_pass(state)
+        return has_committed_as_leader(state)
     if barrier.target is None or awaits_replacement(state):
         return False
     index, term = barrier.target

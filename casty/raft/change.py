@@ -17,7 +17,7 @@ from casty.raft.configuration import MEMBERS_MAX, encode_configuration, sorted_m
 from casty.raft.events import ChangeRequested, Outcome, Result
 from casty.raft.notices import ChangeBegun, ChangeUndone
 from casty.raft.quorum import quorum_of
-from casty.raft.replication_targets import answered_after, refresh_followers
+from casty.raft.replication_targets import answered_after, refresh_followers, request_heartbeats
 from casty.raft.state import Change, Leadership, Round, State
 from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 
@@ -58,7 +58,11 @@ def _is_settled(state: State, leadership: Leadership) -> bool:
     """Return whether both the latest configuration and an entry of this leader's term are committed."""
     assert state.configurations is not None, "a leader has a log"
     return (
+        # One step at a time (paper §6). Until the joint configuration is committed, the old voters can still
+        # elect a leader by themselves. If we went on to the new configuration, so could the new voters.
         state.configurations.index <= state.commit_index
+        # An earlier leader may have left a configuration on other servers that this leader has never seen.
+        # Once an entry of this term is committed, no later leader can have that configuration.
         and state.log.term_at(state.commit_index) == leadership.term
     )
 
@@ -88,20 +92,20 @@ def _target(state: State, request: ChangeRequested) -> tuple[Members, Members] |
 
 def _begin(state: State, change: Change) -> None:
     leadership = state.leadership
-    now = state.configuration
+    current = state.configuration
     assert leadership is not None, "only a leader changes the members"
-    assert now is not None, "a leader has a log"
+    assert current is not None, "a leader has a log"
     leadership.change = change
-    if (change.voters, change.learners) == (now.voters, now.learners):
+    if (change.voters, change.learners) == (current.voters, current.learners):
         # Nothing to change, unless this leader has been deposed. Committing an entry proves that it has not.
-        append_configuration(state, leadership, now._replace(newcomers=()))
+        append_configuration(state, leadership, current._replace(newcomers=()))
         return
-    added = set(change.voters) - set(now.voters)
-    removed = set(now.voters) - set(change.voters)
+    added = set(change.voters) - set(current.voters)
+    removed = set(current.voters) - set(change.voters)
     state.notice(ChangeBegun(sorted_members(added), sorted_members(removed)))
-    newcomers = sorted_members(added - set(now.learners))
+    newcomers = sorted_members(added - set(current.learners))
     if newcomers:
-        append_configuration(state, leadership, now._replace(newcomers=newcomers))
+        append_configuration(state, leadership, current._replace(newcomers=newcomers))
 
 
 def append_configuration(state: State, leadership: Leadership, configuration: Configuration) -> None:
@@ -109,6 +113,8 @@ def append_configuration(state: State, leadership: Leadership, configuration: Co
     assert state.configurations is not None, "a leader has a log"
     index = state.append(EntryKind.MEMBERS, encode_configuration(configuration))
     state.configurations.add(index, (state.log.entry(index),))
+    # Do not wait for the commit (paper §6). The new configuration must be committed by its own quorum, or that
+    # quorum could later elect a leader that lacks committed entries.
     leadership.quorum = quorum_of(configuration)
     leadership.is_steady = False
     refresh_followers(state, leadership, index)
@@ -122,29 +128,40 @@ def advance_change(state: State, leadership: Leadership) -> None:
     configurations = state.configurations
     change = leadership.change
     assert configurations is not None, "a leader has a log"
-    now = configurations.in_force
-    is_idle = change is None and not now.outgoing and not now.newcomers
+    current = configurations.in_force
+    is_idle = change is None and not current.outgoing and not current.newcomers
     if is_idle or leadership.transfer is not None or not _is_settled(state, leadership):
         return
-    if now.outgoing:
-        append_configuration(state, leadership, now._replace(outgoing=()))
+    if current.outgoing:
+        append_configuration(state, leadership, current._replace(outgoing=()))
     elif change is None:  # started by an earlier leader
-        _undo(state, leadership, now)
-    elif (change.voters, change.learners, ()) == (now.voters, now.learners, now.newcomers):
+        _undo(state, leadership, current)
+    elif (change.voters, change.learners, ()) == (current.voters, current.learners, current.newcomers):
         leadership.change = None
         state.out.outcomes.append(Outcome(change.key, Result.DONE))
-    elif (reason := _why_wait(state, leadership, change)) is None:
-        outgoing = now.voters if change.voters != now.voters else ()
-        append_configuration(
-            state,
-            leadership,
-            now._replace(voters=change.voters, outgoing=outgoing, learners=change.learners, newcomers=()),
+    else:
+        _enter_joint_consensus_when_ready(state, leadership, change, current)
+
+
+def _enter_joint_consensus_when_ready(
+    state: State, leadership: Leadership, change: Change, current: Configuration
+) -> None:
+    """Append the joint configuration if the new voters are ready, or roll back if they take too long."""
+    _monitor_new_voters(state, leadership, change)
+    reason = _why_wait(state, leadership, change)
+    if reason is None:
+        # The old voters stay for one step. A direct switch would let an old and a new majority with no server
+        # in common each elect a leader (paper §6, Figure 10).
+        outgoing = current.voters if change.voters != current.voters else ()
+        joint = current._replace(
+            voters=change.voters, outgoing=outgoing, learners=change.learners, newcomers=()
         )
-    elif state.now >= change.deadline or _is_replaced(state, now.newcomers):
+        append_configuration(state, leadership, joint)
+    elif state.now >= change.deadline or _is_replaced(state, current.newcomers):
         leadership.change = None
         state.out.outcomes.append(Outcome(change.key, Result.REFUSED, reason))
-        if now.newcomers:
-            _undo(state, leadership, now)
+        if current.newcomers:
+            _undo(state, leadership, current)
 
 
 def _is_replaced(state: State, newcomers: Members) -> bool:
@@ -156,73 +173,97 @@ def _is_replaced(state: State, newcomers: Members) -> bool:
     return any(server.node_id in node_ids and server not in newcomers for server in state.connected)
 
 
-def _undo(state: State, leadership: Leadership, now: Configuration) -> None:
-    state.notice(ChangeUndone(now.newcomers))
-    append_configuration(state, leadership, now._replace(newcomers=()))
+def _undo(state: State, leadership: Leadership, current: Configuration) -> None:
+    state.notice(ChangeUndone(current.newcomers))
+    append_configuration(state, leadership, current._replace(newcomers=()))
+
+
+def _monitor_new_voters(state: State, leadership: Leadership, change: Change) -> None:
+    """Track how the added servers catch up. Once they have, ask all followers for a sign of life."""
+    added = _added_voters(state, change)
+    for server in added:
+        _start_round_if_needed(state, leadership, change, server)
+    behind = [server for server in added if not _has_caught_up(leadership, change, server)]
+    for server in behind:
+        _record_progress(state, leadership, change, server)
+    if behind:
+        change.asked_at_seq = None
+        return
+    if change.asked_at_seq is None:
+        change.asked_at_seq = state.seq
+    request_heartbeats(state, leadership, change.asked_at_seq)
 
 
 def _why_wait(state: State, leadership: Leadership, change: Change) -> str | None:
     """Return why the joint configuration cannot be entered yet, or None if it can (spec MEMBERS-9).
 
-    That step cannot be rolled back, so the added servers must have caught up, and both they and a majority
-    of the new voters must be responding.
+    That step cannot be rolled back, and nothing commits in it without a majority of the new voters. If they
+    were dead or far behind, the cluster would stop (thesis §4.2.1). The added servers must therefore have
+    caught up, and both they and a majority of the new voters must be responding.
     """
     assert state.configuration is not None, "a leader has a log"
-    added = set(change.voters) - {*state.configuration.voters, state.me}
-    behind = [server for server in sorted(added) if not _has_caught_up(state, leadership, change, server)]
-    for server in behind:
-        if _record_progress(state, leadership, change, server):
-            change.deadline = Millis(state.now + change.timeout)
-    if behind:
-        change.asked_at_seq = None
-        return f"{', '.join(server.node_id for server in behind)} did not catch up in time"
+    added = _added_voters(state, change)
     if change.asked_at_seq is None:
-        change.asked_at_seq = state.seq
+        behind = [server for server in added if not _has_caught_up(leadership, change, server)]
+        return f"{', '.join(server.node_id for server in behind)} did not catch up in time"
     recent = state.now - state.options.election_ms
     answering = {
         each.server
-        for each in answered_after(state, leadership, change.asked_at_seq)
+        for each in answered_after(leadership, change.asked_at_seq)
         if each.match and each.contact > recent and each.server in state.connected
     }
     quorum = quorum_of(Configuration(state.configuration.cluster_id, change.voters))
-    if quorum.reached({state.me, *answering}) and added <= answering:
+    if quorum.reached({state.me, *answering}) and answering.issuperset(added):
         return None
     silent = (server.node_id for server in change.voters if server not in answering and server != state.me)
     return f"too few of the new voters are reachable: no response from {', '.join(silent)}"
 
 
-def _record_progress(state: State, leadership: Leadership, change: Change, server: ServerId) -> bool:
-    """Record what a new server still lacks, and return whether that is less than ever before.
+def _added_voters(state: State, change: Change) -> list[ServerId]:
+    """Return the servers, other than the leader, that the change turns into voters."""
+    assert state.configuration is not None, "a leader has a log"
+    return sorted(set(change.voters) - {*state.configuration.voters, state.me})
+
+
+def _record_progress(state: State, leadership: Leadership, change: Change, server: ServerId) -> None:
+    """Record what a new server still lacks, and extend the change's deadline if that is less than ever before.
 
     Merely receiving data is not progress: a server that is slower than the log grows would never time out.
     """
     progress = leadership.progress.get(server)
     if progress is None:
-        return False
+        return
     transfer = progress.transfer
     if transfer is not None and transfer.offset:
-        left = transfer.snapshot.size - transfer.offset
-        if left < change.bytes_left.get(server, math.inf):
-            change.bytes_left[server] = left
+        remaining = transfer.snapshot.size - transfer.offset
+        if remaining < change.bytes_left.get(server, math.inf):
+            change.bytes_left[server] = remaining
             change.entries_left.pop(server, None)
-            return True
+            change.deadline = Millis(state.now + change.timeout)
     elif progress.match:
-        left = state.log.last_index - progress.match
-        if left < change.entries_left.get(server, math.inf):
-            change.entries_left[server] = left
-            return True
-    return False
+        remaining = state.log.last_index - progress.match
+        if remaining < change.entries_left.get(server, math.inf):
+            change.entries_left[server] = remaining
+            change.deadline = Millis(state.now + change.timeout)
 
 
-def _has_caught_up(state: State, leadership: Leadership, change: Change, server: ServerId) -> bool:
-    """Return whether the server finished its latest catch-up round within an election timeout."""
+def _start_round_if_needed(state: State, leadership: Leadership, change: Change, server: ServerId) -> None:
+    """Start a server's first catch-up round, or another one if the last took an election timeout or more."""
     progress = leadership.progress.get(server)
-    latest = change.rounds.get(server)
     if progress is None:
-        return False
+        return
+    latest = change.rounds.get(server)
     oldest = state.now - state.options.election_ms
     if latest is None or (progress.match >= latest.end and latest.begin <= oldest):
-        latest = change.rounds[server] = Round(state.now, state.log.last_index)
+        change.rounds[server] = Round(state.now, state.log.last_index)
+
+
+def _has_caught_up(leadership: Leadership, change: Change, server: ServerId) -> bool:
+    """Return whether the server has finished its latest catch-up round."""
+    progress = leadership.progress.get(server)
+    latest = change.rounds.get(server)
+    if progress is None or latest is None:
+        return False
     return progress.match >= latest.end
 
 
@@ -230,9 +271,9 @@ def replace_lost_servers(state: State, leadership: Leadership) -> None:
     """Replace members that lost their storage and reconnected with a new storage id (spec MEMBERS-12)."""
     if not state.options.replace_lost_disks or leadership.change or not _is_settled(state, leadership):
         return
-    now = state.configuration
-    assert now is not None, "a leader has a log"
-    if now.outgoing or now.newcomers or leadership.transfer is not None:
+    current = state.configuration
+    assert current is not None, "a leader has a log"
+    if current.outgoing or current.newcomers or leadership.transfer is not None:
         return
     since = state.now - ABSENT_TIMEOUTS * state.options.election_ms
     present = {
@@ -242,8 +283,8 @@ def replace_lost_servers(state: State, leadership: Leadership) -> None:
     }
     voters, learners = (
         tuple(present.get(server.node_id, server) for server in servers)
-        for servers in (now.voters, now.learners)
+        for servers in (current.voters, current.learners)
     )
-    if (voters, learners) != (now.voters, now.learners):
+    if (voters, learners) != (current.voters, current.learners):
         timeout = Millis(10 * ABSENT_TIMEOUTS * state.options.election_ms)
         _begin(state, Change(None, voters, learners, Millis(state.now + timeout), timeout))

@@ -1,7 +1,8 @@
 """Track which state is durable, which is being written, and which messages are waiting for a write.
 
-A change starts out dirty, becomes part of a numbered write, and finally becomes durable. A gated message is
-held until every change made before it is durable (spec PERSIST-2).
+A change starts out dirty, becomes part of a numbered write, and finally becomes durable. The core cannot wait
+for a disk, so it makes messages wait instead: one that is passed to `State.send_when_durable` is held until
+every change made before it is durable (spec PERSIST-2).
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class Durable:
     dirty_from: Index | None = None
     """The first changed index that has not been submitted in a write."""
     pending: deque[_Pending] = field(default_factory=deque[_Pending])
-    gate: deque[tuple[int, Outgoing]] = field(default_factory=deque["tuple[int, Outgoing]"])
+    held: deque[tuple[int, Outgoing]] = field(default_factory=deque["tuple[int, Outgoing]"])
+    """The held messages, oldest first, each with the token of the last write that it waits for."""
 
     @property
     def term(self) -> Term:
@@ -71,6 +73,8 @@ class Durable:
         self.dirty_from = first if self.dirty_from is None else min(self.dirty_from, first)
         before = Index(first - 1)
         self.index = min(self.index, before)
+        # Writes in progress still carry the old entries. When one completes, it must not make their
+        # replacements count as durable, or those could be acknowledged and then lost in a crash.
         for write in reversed(self.pending):  # `last_index` never decreases along the queue
             if write.last_index <= before:
                 break
@@ -114,7 +118,7 @@ class Durable:
         self.dirty_hard = self.dirty_snapshot = self.dirty_from = None
         return write
 
-    def persisted(self, token: int) -> None:
+    def on_persisted(self, token: int) -> None:
         """Record that all writes up to and including `token` are durable."""
         while self.pending and self.pending[0].token <= token:
             write = self.pending.popleft()
@@ -123,14 +127,14 @@ class Durable:
 
     def hold(self, messages: list[Outgoing]) -> None:
         """Hold messages until all writes submitted so far are durable."""
-        self.gate.extend([(self.token, message) for message in messages])
+        self.held.extend([(self.token, message) for message in messages])
 
-    def released(self) -> list[Outgoing]:
+    def release(self) -> list[Outgoing]:
         """Remove and return the held messages that no longer have to wait for a write, oldest first."""
         oldest = self.pending[0].token if self.pending else self.token + 1
         out: list[Outgoing] = []
-        while self.gate and self.gate[0][0] < oldest:
-            out.append(self.gate.popleft()[1])
+        while self.held and self.held[0][0] < oldest:
+            out.append(self.held.popleft()[1])
         return out
 
     def _latest_submitted_hard(self) -> HardState:

@@ -10,7 +10,19 @@ from typing import NamedTuple
 
 from casty.raft.messages import Message, Refusal
 from casty.raft.notices import Notice
-from casty.raft.types import ClusterId, Entry, EntryKind, Index, Millis, NodeId, ServerId, Snapshot, Term, Write
+from casty.raft.types import (
+    ClusterId,
+    ConnectionHandle,
+    Entry,
+    EntryKind,
+    Index,
+    Millis,
+    NodeId,
+    ServerId,
+    Snapshot,
+    Term,
+    Write,
+)
 
 
 class Role(StrEnum):
@@ -30,7 +42,7 @@ class Received(NamedTuple):
 
     sender: ServerId
     message: Message
-    via: object = None
+    via: ConnectionHandle = None
 
 
 class Proposed(NamedTuple):
@@ -136,7 +148,7 @@ class Reader(NamedTuple):
 class ReadRequested(NamedTuple):
     """A request for the log index that a linearizable read must wait for.
 
-    The result appears in `Ready.reads` under `key`.
+    The result appears in `Ready.read_indexes` under `key`.
     """
 
     key: object
@@ -174,13 +186,13 @@ class ChunkLoaded(NamedTuple):
 class BarrierSet(NamedTuple):
     """A request to be notified once this server has every entry that is committed now.
 
-    The opaque `key` then appears in `Ready.passed`. A follower must learn the commit index from a request
-    that its leader sent after the call. `via` is a connection on which that holds for all further requests,
-    or None if there is no such connection yet. Repeat the event with the same key to add connections.
+    The opaque `key` then appears in `Ready.passed_barriers`. A follower must learn the commit index from a
+    request that its leader sent after the call. `via` is a connection on which that holds for all further
+    requests, or None if there is no such connection yet. Repeat the event with the same key to add connections.
     """
 
     key: Hashable
-    via: Hashable | None = None
+    via: ConnectionHandle = None
 
 
 class BarrierLifted(NamedTuple):
@@ -230,7 +242,7 @@ class Outgoing(NamedTuple):
 
     to: ServerId
     message: Message | Refusal
-    via: object = None
+    via: ConnectionHandle | Route = None
     """For a response, the connection on which its request arrived. For a request, None or a `Route`."""
 
 
@@ -344,16 +356,16 @@ class Ready:
     __slots__ = (
         "apply",
         "has_more",
-        "loads",
-        "lost",
-        "lost_data",
         "messages",
         "notices",
         "outcomes",
-        "overloaded",
-        "passed",
-        "reads",
-        "refused",
+        "passed_barriers",
+        "read_indexes",
+        "refused_not_leader",
+        "refused_overloaded",
+        "stale_members",
+        "storage_reads",
+        "uncertain_proposals",
         "write",
     )
 
@@ -363,20 +375,22 @@ class Ready:
         self.write: Write | None = None
         self.messages: list[Outgoing] = []
         self.apply: list[Committed | Stored | Restored] = []
-        self.refused: list[object] = []
+        self.refused_not_leader: list[object] = []
         """Proposals that were not appended, because this server is not the leader or is giving up that role."""
-        self.overloaded: list[object] = []
+        self.refused_overloaded: list[object] = []
         """Proposals that were not appended, because too much of the log is uncommitted."""
-        self.lost: list[object] = []
+        self.uncertain_proposals: list[object] = []
         """Proposals that were appended, but whose outcome this server will not learn."""
-        self.passed: list[Passed] = []
-        """The barriers that this server has passed."""
+        self.passed_barriers: list[Passed] = []
+        """The answers to `BarrierSet`."""
         self.notices: list[Notice] = []
-        self.lost_data: list[LostData] = []
+        self.stale_members: list[LostData] = []
         """Members that have lost acknowledged entries, and must be notified and excluded."""
         self.outcomes: list[Outcome] = []
-        self.reads: list[ReadIndex] = []
-        self.loads: list[LoadEntries | LoadChunk] = []
+        """The answers to `ChangeRequested` and `TransferRequested`."""
+        self.read_indexes: list[ReadIndex] = []
+        """The answers to `ReadRequested`."""
+        self.storage_reads: list[LoadEntries | LoadChunk] = []
         """Reads for storage to perform. They may run concurrently with writes."""
 
     @property
@@ -384,14 +398,14 @@ class Ready:
         """Whether the only effects are writing, sending and applying."""
         return not (
             self.notices
-            or self.reads
-            or self.passed
-            or self.loads
+            or self.read_indexes
+            or self.passed_barriers
+            or self.storage_reads
             or self.outcomes
-            or self.refused
-            or self.overloaded
-            or self.lost
-            or self.lost_data
+            or self.refused_not_leader
+            or self.refused_overloaded
+            or self.uncertain_proposals
+            or self.stale_members
         )
 
 

@@ -9,13 +9,16 @@ from casty.raft.configuration import configurations_in, decode_configuration
 from casty.raft.install_snapshot import check_snapshot_request, on_snapshot_request
 from casty.raft.membership import MembershipState, membership_state, sender_refusal, why_incompatible
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest
-from casty.raft.roles import accept_leader, adopt_term, restart_election_timer
+from casty.raft.roles import adopt_term, on_leader_claim, restart_election_timer
 from casty.raft.state import State
-from casty.raft.types import Entry, EntryKind, Index, ServerId
+from casty.raft.types import ConnectionHandle, Entry, EntryKind, Index, ServerId
 
 
 def on_leader_request(
-    state: State, sender: ServerId, request: AppendEntriesRequest | InstallSnapshotRequest, via: object
+    state: State,
+    sender: ServerId,
+    request: AppendEntriesRequest | InstallSnapshotRequest,
+    via: ConnectionHandle,
 ) -> None:
     """Validate a leader's request and dispatch it.
 
@@ -42,9 +45,17 @@ def on_leader_request(
         on_snapshot_request(state, sender, request, via)
 
 
-def _on_append_request(state: State, sender: ServerId, request: AppendEntriesRequest, via: object) -> None:
+def _on_append_request(
+    state: State, sender: ServerId, request: AppendEntriesRequest, via: ConnectionHandle
+) -> None:
     """Handle an AppendEntries RPC (Figure 2, receiver steps 1 to 5)."""
-    if request.term < state.term or not accept_leader(state, sender, request, via):
+    # A deposed leader may not know of its successor yet. Its entries could overwrite ones that the successor
+    # has committed. The rejection carries our term, which makes it step down (paper §5.1).
+    if request.term < state.term:
+        _reject(state, sender, request, via)
+        return
+    on_leader_claim(state, sender, via)
+    if state.leader != sender:
         _reject(state, sender, request, via)
         return
     if not _has_previous(state, request):
@@ -72,9 +83,9 @@ def _check_append_request(request: AppendEntriesRequest) -> tuple[str, str] | No
                 f"entry {index} has term {entry.term}, but must have one from {term} to {request.term}",
             )
         is_later_command = entry.kind is EntryKind.COMMAND and index > 1
-        wrong = None if is_later_command else _check_entry_data(index, entry)
-        if wrong is not None:
-            return "FORM-8", f"entry {index}: {wrong}"
+        problem = None if is_later_command else _check_entry_data(index, entry)
+        if problem is not None:
+            return "FORM-8", f"entry {index}: {problem}"
         term = entry.term
     return None
 
@@ -97,56 +108,71 @@ def _check_entry_data(index: Index, entry: Entry) -> str | None:
 def _has_previous(state: State, request: AppendEntriesRequest) -> bool:
     """Return whether the log matches the request's previous entry (Figure 2, step 2).
 
-    Compacted entries always match: they are committed, so every leader has them (spec APPEND-2).
+    This is the consistency check (paper §5.3; spec APPEND-2). If that entry matches, so does the whole log
+    before it, because every earlier append passed the same check.
     """
     prev = request.prev_log_index
     if prev < state.log.base_index:
-        return True
+        return True  # compacted entries are committed, so the leader has the same ones
+    # Having an entry at that index is not enough: it may come from a deposed leader. We would then append
+    # behind it, and later apply it as if the current leader had committed it.
     return state.log.term_at(prev) == request.prev_log_term if prev > 0 else request.prev_log_term == 0
 
 
-def _append_entries(state: State, sender: ServerId, request: AppendEntriesRequest, via: object) -> None:
+def _append_entries(
+    state: State, sender: ServerId, request: AppendEntriesRequest, via: ConnectionHandle
+) -> None:
     """Delete conflicting entries, append new ones and advance the commit index (Figure 2, steps 3 to 5)."""
     log = state.log
-    end = Index(request.prev_log_index + len(request.entries))
-    skip = max(0, log.base_index - request.prev_log_index)
-    entries = request.entries[skip:]
-    first = Index(request.prev_log_index + skip + 1)
-    have = log.first_difference(first, entries)
-    fresh = entries[have:]
-    at = Index(first + have)
-    if fresh:
-        rejection = _check_new_entries(state, sender, request, at, fresh)
+    last_verified = Index(request.prev_log_index + len(request.entries))
+    compacted_count = max(0, log.base_index - request.prev_log_index)
+    entries = request.entries[compacted_count:]
+    first = Index(request.prev_log_index + compacted_count + 1)
+    # Truncate only at a conflict (paper §5.3). A delayed or duplicated request may hold only entries that we
+    # already have. Cutting the log after them would delete later entries that we have acknowledged, and that
+    # the leader may have committed because of that.
+    matching_count = log.count_matching(first, entries)
+    new_entries = entries[matching_count:]
+    first_new = Index(first + matching_count)
+    if new_entries:
+        rejection = _check_new_entries(state, sender, request, first_new, new_entries)
         if rejection is not None:
             state.refuse(sender, via, *rejection)
             _reject(state, sender, request, via)
             return
-        if at <= log.last_index:
-            state.retract(at)
-        log.replace_from(at, fresh)
-        state.disk.log_changed_from(at)
-        _adopt_configurations(state, at, fresh)
-    state.commit_index = max(state.commit_index, min(request.leader_commit, end))
+        if first_new <= log.last_index:
+            state.retract_acknowledgments(first_new)
+        log.replace_from(first_new, new_entries)
+        state.disk.log_changed_from(first_new)
+        _adopt_configurations(state, first_new, new_entries)
+    # This request proves that our log matches the leader's only up to `last_verified`. Later entries may be
+    # left over from a deposed leader. Committing them would apply commands that the cluster never chose, and
+    # acknowledging them would claim copies of the leader's entries that we do not have (Figure 2, step 5).
+    verified_commit = min(request.leader_commit, last_verified)
+    # A delayed request, or a new leader, can report less than we already know to be committed.
+    state.commit_index = max(state.commit_index, verified_commit)
     if state.incoming is not None and state.incoming.snapshot.last_included_index <= state.commit_index:
         state.drop_incoming()  # the entries have arrived, so the snapshot is not needed
-    _acknowledge(state, sender, request, via, end, at_once=not fresh)
+    _acknowledge(state, sender, request, via, last_verified, at_once=not new_entries)
 
 
 def _check_new_entries(
-    state: State, sender: ServerId, request: AppendEntriesRequest, at: Index, entries: Sequence[Entry]
+    state: State, sender: ServerId, request: AppendEntriesRequest, first: Index, entries: Sequence[Entry]
 ) -> tuple[str, str, str] | None:
     """Check whether `entries` may be written to the log, starting at index `at`.
 
     Return None if so. Otherwise, return an error code, the violated rule and a reason.
     """
-    if at <= state.commit_index:
+    # Every leader has all committed entries (paper §5.4.3), so this one is broken or has lost data. Obeying it
+    # would replace an entry that may already have been applied.
+    if first <= state.commit_index:
         text = (
-            f"entry {at} from the leader of term {request.term} differs from the one committed here "
+            f"entry {first} from the leader of term {request.term} differs from the one committed here "
             f"(commit index {state.commit_index})"
         )
         return "COMMITTED_CONFLICT", "APPEND-6", text
     origin = state.configurations.origin if state.configurations is not None else ()
-    for index, entry in enumerate(entries, at):
+    for index, entry in enumerate(entries, first):
         if entry.kind is EntryKind.MEMBERS:
             configuration = decode_configuration(entry.data)
             origin = configuration.voters if index == 1 else origin
@@ -161,6 +187,8 @@ def _check_new_entries(
 def _adopt_configurations(state: State, first: Index, entries: Sequence[Entry]) -> None:
     """Update the configurations after the log was replaced from index `first` on (spec MEMBERS-2)."""
     if first > 1 and state.configurations is not None:
+        # A configuration goes with its entry. Otherwise this server could campaign with a quorum that the
+        # cluster never adopted (thesis §4.1).
         state.configurations.truncate(first)
         state.configurations.add(first, entries)
         return
@@ -173,7 +201,7 @@ def _acknowledge(
     state: State,
     sender: ServerId,
     request: AppendEntriesRequest,
-    via: object,
+    via: ConnectionHandle,
     match: Index,
     *,
     at_once: bool,
@@ -189,19 +217,23 @@ def _acknowledge(
     """
     seq = request.seq
     if at_once and not state.disk.idle and state.disk.dirty_hard is None:
-        part = min(match, state.disk.index)
-        early = AppendEntriesResponse(state.disk.term, request.term, seq, True, part)
+        durable_match = min(match, state.disk.index)
+        early = AppendEntriesResponse(state.disk.term, request.term, seq, True, durable_match)
         state.send_at_once(sender, early, via)
-    whole = AppendEntriesResponse(state.term, request.term, seq, True, match)
-    state.send_gated(sender, whole, via)
+    response = AppendEntriesResponse(state.term, request.term, seq, True, match)
+    # Sync before answering (paper, Figure 2). The leader counts this response toward a commit. If we crashed
+    # and lost the entries, they would be on too few servers, and a candidate without them could win.
+    state.send_when_durable(sender, response, via)
 
 
-def _reject(state: State, sender: ServerId, request: AppendEntriesRequest, via: object) -> None:
-    no = AppendEntriesResponse(state.term, request.term, request.seq, False, Index(0))
-    state.send_gated(sender, no, via)
+def _reject(state: State, sender: ServerId, request: AppendEntriesRequest, via: ConnectionHandle) -> None:
+    rejection = AppendEntriesResponse(state.term, request.term, request.seq, False, Index(0))
+    state.send_when_durable(sender, rejection, via)
 
 
-def _reject_with_hint(state: State, sender: ServerId, request: AppendEntriesRequest, via: object) -> None:
+def _reject_with_hint(
+    state: State, sender: ServerId, request: AppendEntriesRequest, via: ConnectionHandle
+) -> None:
     """Reject a request that failed the consistency check, with a hint for where to retry (paper §5.3).
 
     The hint is the first index of the conflicting term or, if the log is too short, the index after its
@@ -215,5 +247,5 @@ def _reject_with_hint(state: State, sender: ServerId, request: AppendEntriesRequ
         _reject(state, sender, request, via)
         return
     index = state.log.first_index_of_term_at(prev) if term is not None else Index(state.log.last_index + 1)
-    no = AppendEntriesResponse(state.term, request.term, request.seq, False, Index(0), index, term)
-    state.send_gated(sender, no, via)
+    rejection = AppendEntriesResponse(state.term, request.term, request.seq, False, Index(0), index, term)
+    state.send_when_durable(sender, rejection, via)

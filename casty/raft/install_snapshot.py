@@ -6,9 +6,9 @@ from casty.raft.configuration import Configurations
 from casty.raft.membership import why_incompatible
 from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import InstallingSnapshot
-from casty.raft.roles import accept_leader, restart_election_timer
+from casty.raft.roles import on_leader_claim, restart_election_timer
 from casty.raft.state import Incoming, State
-from casty.raft.types import Index, ServerId, Snapshot, SnapshotChunk
+from casty.raft.types import ConnectionHandle, Index, ServerId, Snapshot, SnapshotChunk
 
 
 def check_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] | None:
@@ -23,9 +23,15 @@ def check_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] |
     return None
 
 
-def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshotRequest, via: object) -> None:
+def on_snapshot_request(
+    state: State, sender: ServerId, request: InstallSnapshotRequest, via: ConnectionHandle
+) -> None:
     """Handle an InstallSnapshot RPC (Figure 13, receiver steps 1 to 8)."""
-    if request.term < state.term or not accept_leader(state, sender, request, via):
+    if request.term < state.term:
+        _answer_snapshot(state, sender, request, via, offset=0, installed=False)
+        return
+    on_leader_claim(state, sender, via)
+    if state.leader != sender:
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
     why = why_incompatible(state, sender, request.members, request.configuration)
@@ -33,6 +39,8 @@ def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshot
         state.refuse(sender, via, "BAD_FORMATION", "FORM-8", f"{state.me} rejects the snapshot: {why}")
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
+    # A delayed snapshot may be older than what we have. Installing it would move the commit index backwards,
+    # and could discard the committed entries that follow it (spec SNAP-7).
     if request.last_included_index <= state.commit_index:
         state.drop_incoming()
         _answer_snapshot(state, sender, request, via, offset=request.size, installed=True)
@@ -40,7 +48,7 @@ def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshot
     _assemble(state, sender, request, via)
 
 
-def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, via: object) -> None:
+def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, via: ConnectionHandle) -> None:
     """Accept a snapshot's chunks in offset order (Figure 13, steps 2 to 4; spec SNAP-2)."""
     if request.size > state.options.snapshot_bytes_max:
         state.drop_incoming()
@@ -60,6 +68,7 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
         request.checksum,
     )
     incoming = state.incoming
+    # The leader may have moved on to another snapshot, whose chunks would not fit those received so far.
     if incoming is None or incoming.snapshot != snapshot:
         incoming = state.incoming = Incoming(snapshot)
     if request.offset != incoming.size:
@@ -84,18 +93,22 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
 def _install(state: State, snapshot: Snapshot) -> None:
     """Install a complete snapshot that extends past the commit index (Figure 13, steps 5 to 8)."""
     index, term, origin, configuration, size, _ = snapshot
-    if state.log.term_at(index) == term:  # step 6: the log has these entries; now they are committed
+    if state.log.term_at(index) == term:
+        # The log has every entry that the snapshot covers, and we now know that they are committed. Keep the
+        # log (step 6). We may have acknowledged the entries after the snapshot, so the leader counts on them.
         state.commit_index = index
         state.drop_incoming()
         return
     state.notice(InstallingSnapshot(index, size))
-    state.retract(Index(state.commit_index + 1))
+    state.retract_acknowledgments(Index(state.commit_index + 1))
+    # The log ends before the snapshot, or conflicts with it. Discard all of it (step 7). Any entries after the
+    # snapshot's index continue another history, and behind the snapshot they would violate Log Matching.
     state.log.restart(index, term)
     state.disk.log_replaced_by(snapshot)
     state.snapshot = state.restoring = snapshot
     state.commit_index = index
     # These proposals may have been committed, but the snapshot does not reveal their outcomes.
-    state.out.lost.extend(state.proposals.values())
+    state.out.uncertain_proposals.extend(state.proposals.values())
     state.proposals.clear()
     state.configurations = Configurations(origin, index, configuration)
     if state.election_deadline is None:
@@ -106,11 +119,12 @@ def _answer_snapshot(
     state: State,
     sender: ServerId,
     request: InstallSnapshotRequest,
-    via: object,
+    via: ConnectionHandle,
     *,
     offset: int,
     installed: bool,
 ) -> None:
     index = request.last_included_index
     answer = InstallSnapshotResponse(state.term, request.term, request.seq, index, offset, installed)
-    state.send_gated(sender, answer, via)
+    # The leader takes `installed` as an acknowledgment of every entry up to `index`, so it waits for the disk.
+    state.send_when_durable(sender, answer, via)

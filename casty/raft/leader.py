@@ -8,7 +8,7 @@ from casty.raft.events import LostData, Proposed, Role
 from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.notices import Leading, StepDownReason, SteppedDown
-from casty.raft.old_entries import next_old_entries
+from casty.raft.old_entries import take_old_entries
 from casty.raft.out_of_band import (
     needs_out_of_band_heartbeat,
     on_untracked_response,
@@ -58,6 +58,8 @@ def become_leader(state: State) -> None:
         state.configurations = configurations_in(None, Index(1), state.log.between(Index(1), Index(1)))
     else:
         configuration = state.configurations.in_force
+        # The no-op (paper §8). Entries of earlier terms commit only along with one of this term. Without it,
+        # they would stay uncommitted until the next command arrived, and every read would wait for that too.
         first = state.append(EntryKind.NOOP, b"")
     quorum = quorum_of(configuration)
     leadership = state.leadership = Leadership(state.term, quorum, {}, heartbeat, first, is_steady=False)
@@ -70,12 +72,12 @@ def propose(state: State, event: Proposed) -> None:
     proposal, data, kind = event
     leadership = state.leadership
     if leadership is None or leadership.transfer is not None:
-        state.out.refused.append(proposal)
+        state.out.refused_not_leader.append(proposal)
         return
     log = state.log
     first = max(Index(state.commit_index + 1), leadership.first_index)
     if log.size_of(first, log.last_index) > state.options.uncommitted_bytes_max:
-        state.out.overloaded.append(proposal)
+        state.out.refused_overloaded.append(proposal)
         return
     index = state.append(kind, data)
     state.proposals[index] = proposal
@@ -89,6 +91,8 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
     """
     recent = state.now - 2 * state.options.election_ms
     heard = {server for server, progress in leadership.progress.items() if progress.contact > recent}
+    # A leader that can send but not receive commits nothing, yet its heartbeats would keep the followers from
+    # electing another. One that is cut off entirely would keep its clients waiting (thesis §6.2).
     if not leadership.quorum.reached({state.me, *heard}):
         state.notice(SteppedDown(state.term, StepDownReason.NO_MAJORITY))
         step_down(state)
@@ -97,33 +101,37 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
         state.notice(SteppedDown(state.term, StepDownReason.DISK_STALLED))
         step_down(state)
         return
+    _measure_disk_lag(state, leadership)
     if _is_overtaken(state, leadership):
         state.notice(SteppedDown(state.term, StepDownReason.DISK_OVERTAKEN))
         step_down(state)
         return
     leadership.heartbeat_deadline = Millis(state.now + state.options.heartbeat_ms)
     for progress in leadership.progress.values():
-        progress.due = True
+        progress.is_heartbeat_due = True
         progress.is_urgent = True
     refresh_followers(state, leadership, Index(state.log.last_index + 1))
     replace_lost_servers(state, leadership)
 
 
-def _is_overtaken(state: State, leadership: Leadership) -> bool:
-    """Return whether the leader's disk is persistently slower than its followers' disks (spec LEADER-11).
+def _measure_disk_lag(state: State, leadership: Leadership) -> None:
+    """Record how far a quorum of followers has written, unless the leader has yet to reach the last record.
 
-    This is the case when a quorum of followers has stayed ahead of the leader for two election timeouts.
-
-    Those followers could commit without this leader, whose disk is delaying every command. A disk that is
-    only a few writes behind soon reaches the recorded index, which restarts the measurement.
+    A disk that is only a few writes behind soon reaches the recorded index, which restarts the measurement.
     """
-    theirs = leadership.quorum.committed(_matches(leadership))
     if leadership.overtaken_at is None or state.disk.index >= leadership.overtaken_index:
-        leadership.overtaken_index = theirs
-        leadership.overtaken_at = state.now if theirs > state.disk.index else None
-        return False
+        followers_index = leadership.quorum.committed(_matches(leadership))
+        leadership.overtaken_index = followers_index
+        leadership.overtaken_at = state.now if followers_index > state.disk.index else None
+
+
+def _is_overtaken(state: State, leadership: Leadership) -> bool:
+    """Return whether a quorum of followers has been ahead of the leader's disk for two election timeouts.
+
+    Those followers could commit without this leader, whose disk is delaying every command (spec LEADER-11).
+    """
     timeout = 2 * state.options.election_ms
-    return state.now - leadership.overtaken_at >= timeout
+    return leadership.overtaken_at is not None and state.now - leadership.overtaken_at >= timeout
 
 
 def flush(state: State, leadership: Leadership) -> None:
@@ -140,7 +148,7 @@ def flush(state: State, leadership: Leadership) -> None:
         members = state.configuration
         assert members is not None, "a leader has a log"
         leadership.is_steady = members.has_vote(state.me) and not members.outgoing and not members.newcomers
-    if leadership.reads or leadership.read_round is not None:
+    if leadership.queued_reads or leadership.read_round is not None:
         advance_reads(state, leadership)
     last_index = state.log.last_index
     commit_index = state.commit_index
@@ -150,8 +158,10 @@ def flush(state: State, leadership: Leadership) -> None:
         if progress.server not in state.connected or progress.has_lost_data:
             continue
         commit_sent = progress.sent_commit >= commit_index
-        has_all = progress.next > last_index and not progress.due and progress.mode is not Mode.SNAPSHOT
-        if has_all and (commit_sent or not announces):  # after most events, most followers need nothing
+        is_all_sent = (
+            progress.next > last_index and not progress.is_heartbeat_due and progress.mode is not Mode.SNAPSHOT
+        )
+        if is_all_sent and (commit_sent or not announces):  # after most events, most followers need nothing
             announce_pending = announce_pending or not commit_sent
         else:
             _flush_to(state, progress, announces=announces and not commit_sent)
@@ -174,34 +184,35 @@ def _flush_to(state: State, progress: Progress, *, announces: bool) -> None:
         begin_transfer(state, progress)
     if progress.mode is Mode.SNAPSHOT:
         send_chunk(state, progress)
-        if progress.due:  # use previous index 0, because the follower's log ends before ours begins
+        if progress.is_heartbeat_due:
+            # Use previous index 0, because the follower's log ends before ours begins.
             _send(state, progress, Index(0), ())
         return
     end = progress.sent if progress.is_leaving else log.last_index
     may_send = _may_send(state, progress)
-    entries = _batch(state, progress) if progress.next <= end and may_send else ()
-    if entries or progress.due or (announces and may_send):
+    entries = _take_batch(state, progress) if progress.next <= end and may_send else ()
+    if entries or progress.is_heartbeat_due or (announces and may_send):
         _send(state, progress, Index(progress.next - 1), entries)
         if entries and progress.next <= end and not progress.probing:
             state.out.has_more = True
 
 
-def _batch(state: State, progress: Progress) -> tuple[Entry, ...]:
-    """Return the follower's next entries, or none if too many bytes are in flight (LEADER-12).
+def _take_batch(state: State, progress: Progress) -> tuple[Entry, ...]:
+    """Take the follower's next entries for sending, or none if too many bytes are in flight (LEADER-12).
 
-    An entry that exceeds the limit is sent on its own.
+    An entry that exceeds the limit is sent on its own. Entries that are only on disk must be loaded first.
     """
     log = state.log
     first = progress.next
     inflight_bytes = progress.inflight.size
-    room = state.options.inflight_bytes_max - inflight_bytes
-    if room <= 0:
+    bytes_allowed = state.options.inflight_bytes_max - inflight_bytes
+    if bytes_allowed <= 0:
         return ()
     if progress.loaded or first <= log.memory_base:
-        return next_old_entries(state, progress, room)
-    if inflight_bytes and log.size_of(first, first) > room:
+        return take_old_entries(state, progress, bytes_allowed)
+    if inflight_bytes and log.size_of(first, first) > bytes_allowed:
         return ()
-    return log.batch(first, min(room, state.options.batch_bytes_max))
+    return log.batch(first, min(bytes_allowed, state.options.batch_bytes_max))
 
 
 def _send(state: State, progress: Progress, prev: Index, entries: tuple[Entry, ...]) -> None:
@@ -215,15 +226,16 @@ def _send(state: State, progress: Progress, prev: Index, entries: tuple[Entry, .
         size = state.log.size_of(Index(prev + 1), last)
     else:
         size = sum(map(size_of, entries))
-    progress.inflight.add(seq, InflightRequest(prev, last, size, progress.has(prev), state.commit_index))
-    progress.due = False
+    inflight = InflightRequest(prev, last, size, progress.has_acknowledged(prev), state.commit_index)
+    progress.inflight.add(seq, inflight)
+    progress.is_heartbeat_due = False
     progress.sent_commit = state.commit_index
     if last > progress.sent:
         progress.sent = last
     if progress.mode is Mode.PROBE:
         progress.probing = True
     elif progress.mode is Mode.REPLICATE:
-        progress.next = Index(last + 1)
+        progress.next = Index(last + 1)  # `match` waits for the response, because the request may be lost
     request = AppendEntriesRequest(state.hard.term, seq, prev, prev_term, state.commit_index, entries)
     state.send(progress.server, request)
 
@@ -233,31 +245,32 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
     progress = responder_progress(state, sender, response.request_term)
     if progress is None:
         return
-    progress.answered = max(progress.answered, response.seq)
-    flight = progress.inflight.get(response.seq)
-    if flight is None:
+    progress.answered_seq = max(progress.answered_seq, response.seq)
+    request = progress.inflight.get(response.seq)
+    if request is None:
         on_untracked_response(state, progress, response)
         return
-    if response.match_index > flight.last:
-        return
+    if response.match_index > request.last:
+        return  # the request cannot have verified later entries, so they must not count toward a commit
     if progress.transfer is not None:
         on_heartbeat_answered(state, progress.transfer, response.seq)
     if not response.success:
-        if flight.prev_was_acked and _is_conflict(response, flight.prev):
+        if request.prev_was_acked and _is_conflict(response, request.prev):
             _report_lost_data(state, progress)
             return
         progress.contact = state.now
-        _back_up(state, progress, flight, response)
+        _back_up(state, progress, request, response)
         return
     progress.contact = state.now
     if progress.mode is Mode.PROBE:
-        progress.replicate(response.seq, flight)
-    if response.match_index >= flight.last:
+        progress.replicate(response.seq, request)
+    if response.match_index >= request.last:
         progress.inflight.remove(response.seq)
     if response.match_index > progress.match or response.match_index == state.log.last_index:
         progress.record_advance(state.now)
-    progress.acked(response.match_index)
-    progress.known_commit = max(progress.known_commit, min(flight.commit, response.match_index))
+    # Count what the follower reports, not what was sent: an early response covers only the durable part.
+    progress.record_acknowledgment(response.match_index)
+    progress.known_commit = max(progress.known_commit, min(request.commit, response.match_index))
     if response.match_index > state.commit_index:
         advance_leader_commit(state)
 
@@ -265,6 +278,9 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
 def responder_progress(state: State, sender: ServerId, request_term: Term) -> Progress | None:
     """Return the responding follower's progress, or None if the response is stale (spec TERM-3, LEADER-7)."""
     leadership = state.leadership
+    # A stale response must not count (paper §5.1). This server may have led an earlier term too, and the logs
+    # may have been overwritten since. An acknowledgment from that term is about other entries at the same
+    # indexes, so counting it could commit entries that the follower does not have.
     if leadership is None or request_term != leadership.term:
         return None
     progress = leadership.progress.get(sender)
@@ -282,22 +298,24 @@ def _report_lost_data(state: State, progress: Progress) -> None:
     Delayed messages cannot explain this: the entry was on the follower's disk, and only this leader changes
     that log during this term. The follower must be running on a stale copy of its data.
     """
-    progress.lose()
-    state.out.lost_data.append(LostData(progress.server, progress.boot_id, progress.acknowledged, state.term))
+    progress.mark_data_lost()
+    state.out.stale_members.append(
+        LostData(progress.server, progress.boot_id, progress.acknowledged, state.term)
+    )
 
 
 def _back_up(
-    state: State, progress: Progress, flight: InflightRequest, response: AppendEntriesResponse
+    state: State, progress: Progress, request: InflightRequest, response: AppendEntriesResponse
 ) -> None:
     """Lower a follower's next index after it rejects an AppendEntries request (spec LEADER-5).
 
     The index is not lowered if the entry preceding the request's entries is already known to match.
     """
     progress.inflight.remove(response.seq)
-    if flight.prev <= progress.match:
+    if request.prev <= progress.match:
         return
-    guess = _next_probe_index(state, flight.prev, response)
-    progress.probe(Index(max(progress.match + 1, min(guess, flight.prev))))
+    guess = _next_probe_index(state, request.prev, response)
+    progress.probe(Index(max(progress.match + 1, min(guess, request.prev))))
 
 
 def _next_probe_index(state: State, prev: Index, response: AppendEntriesResponse) -> Index:
@@ -316,17 +334,22 @@ def _next_probe_index(state: State, prev: Index, response: AppendEntriesResponse
 
 
 def advance_leader_commit(state: State) -> None:
-    """Commit the highest entry durable on a quorum, if it is from this term (spec COMMIT-1, COMMIT-2).
-
-    Entries from earlier terms are never committed by counting replicas (paper §5.4.2, Figure 8).
-    """
+    """Commit the highest entry durable on a quorum, if it is from this term (spec COMMIT-1, COMMIT-2)."""
     leadership = state.leadership
     if leadership is None or state.commit_index == state.log.last_index:
         return
-    reached = leadership.quorum.committed(_matches(leadership) | {state.me: state.disk.index})
-    if reached <= state.commit_index or state.log.term_at(reached) != leadership.term:
+    # The leader counts its disk, not its log in memory (thesis §10.2.1). Otherwise a crash could leave a
+    # committed entry on too few servers, and a candidate without it could win.
+    quorum_index = leadership.quorum.committed(_matches(leadership) | {state.me: state.disk.index})
+    if quorum_index <= state.commit_index:
         return
-    state.commit_index = reached
+    # Figure 8 (paper §5.4.2): an entry of an earlier term is not safe just because a majority has it. Suppose
+    # that we lead term 4, and have copied an entry of term 2 to a majority. A server whose log ends in term 3
+    # looks more up to date to those followers, so it could still win, and overwrite the entry. Once a majority
+    # also has an entry of term 4, that server cannot win, and everything up to that entry is committed.
+    if state.log.term_at(quorum_index) != leadership.term:
+        return
+    state.commit_index = quorum_index
     if leadership.announce_at is None:
         wait = state.options.announce_ms * (BUSY_FACTOR if state.now <= leadership.busy_until else 1)
         leadership.announce_at = Millis(state.now + wait)

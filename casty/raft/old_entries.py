@@ -15,24 +15,24 @@ from casty.raft.state import State
 from casty.raft.types import Entry, Index
 
 
-def next_old_entries(state: State, progress: Progress, room: int) -> tuple[Entry, ...]:
-    """Return up to `room` bytes of the entries that were loaded from storage for a follower.
+def take_old_entries(state: State, progress: Progress, bytes_allowed: int) -> tuple[Entry, ...]:
+    """Take up to `bytes_allowed` bytes of the entries that were loaded from storage for a follower.
 
     If the entries that the follower needs have not been loaded yet, request them.
 
     Probes carry no entries, because the follower may turn out to need different ones.
     """
     if progress.mode is Mode.PROBE:
-        progress.due = True
+        progress.is_heartbeat_due = True
         return ()
     if not progress.loaded:
         if progress.next not in state.loading:
             state.loading.add(progress.next)
-            state.out.loads.append(LoadEntries(progress.next, state.options.batch_bytes_max))
+            state.out.storage_reads.append(LoadEntries(progress.next, state.options.batch_bytes_max))
         return ()
-    most = min(room, state.options.batch_bytes_max)
-    count = sum(total <= most for total in accumulate(map(size_of, progress.loaded)))
-    if not count and progress.inflight.size and size_of(progress.loaded[0]) > room:
+    bytes_max = min(bytes_allowed, state.options.batch_bytes_max)
+    count = sum(total <= bytes_max for total in accumulate(map(size_of, progress.loaded)))
+    if not count and progress.inflight.size and size_of(progress.loaded[0]) > bytes_allowed:
         return ()
     count = max(count, 1)
     entries = progress.loaded[:count]
@@ -49,7 +49,7 @@ def on_entries_loaded(state: State, first: Index, entries: tuple[Entry, ...]) ->
     state.loading.discard(first)
     if state.leadership is None:
         return
-    current = entries[: state.log.first_difference(first, entries)]
+    current = entries[: state.log.count_matching(first, entries)]
     for progress in state.leadership.progress.values():
         if progress.next == first and progress.mode is Mode.REPLICATE:
             progress.loaded = current

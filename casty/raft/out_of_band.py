@@ -32,7 +32,7 @@ def needs_out_of_band_heartbeat(state: State, progress: Progress) -> bool:
     if progress.transfer is not None and progress.transfer.large_chunk is not None:
         oldest_bytes = progress.transfer.large_chunk.size
     elif progress.inflight.size > options.blocking_bytes:
-        oldest_bytes = next(flight.size for flight in progress.inflight.values() if flight.size)
+        oldest_bytes = next(request.size for request in progress.inflight.values() if request.size)
     else:
         return False
     if not progress.is_connection_proven:

@@ -51,26 +51,26 @@ class InflightWindow(dict[int, InflightRequest]):
         super().__init__()
         self.size = 0
 
-    def add(self, seq: int, flight: InflightRequest) -> None:
+    def add(self, seq: int, request: InflightRequest) -> None:
         """Track a request that is being sent.
 
         If the window is full, forget the oldest heartbeat. Entries may still be arriving over a slow link.
         """
-        self[seq] = flight
-        self.size += flight.size
+        self[seq] = request
+        self.size += request.size
         if len(self) > INFLIGHT_REMEMBERED:
-            heartbeats = (old_seq for old_seq, request in self.items() if not request.size)
+            heartbeats = (old_seq for old_seq, old in self.items() if not old.size)
             self.remove(next(heartbeats, next(iter(self))))
 
     def remove(self, seq: int) -> None:
         """Stop tracking a request."""
         self.size -= self.pop(seq).size
 
-    def acked(self, index: Index) -> None:
+    def remove_through(self, index: Index) -> None:
         """Drop the oldest requests whose entries are all at or before the acknowledged `index`."""
         while self:
-            seq, flight = next(iter(self.items()))
-            if flight.last > index:
+            seq, request = next(iter(self.items()))
+            if request.last > index:
                 return
             self.remove(seq)
 
@@ -109,6 +109,8 @@ class Transfer:
 
 @dataclass(slots=True)
 class Progress:
+    """What a leader knows about one follower in the current term."""
+
     server: ServerId
     next: Index
     """The index of the next entry to send (nextIndex in Figure 2)."""
@@ -118,10 +120,10 @@ class Progress:
     """When the follower last connected, stored more entries or snapshot data, or was found to lack nothing."""
     is_connection_proven: bool = True
     """Whether the current connection is known to work. False from a reconnection until replication advances."""
-    answered: int = 0
+    answered_seq: int = 0
     """The sequence number of the latest AppendEntries request that the follower responded to."""
     asked_at_seq: int = -1
-    """The leader's sequence number when `answered_after` last scheduled a heartbeat for this follower."""
+    """The leader's sequence number when `request_heartbeats` last scheduled a heartbeat for this follower."""
     boot_id: bytes = b""
     """Identifies the follower process that these fields describe. Empty until it connects."""
     match: Index = Index(0)
@@ -143,7 +145,7 @@ class Progress:
     inflight: InflightWindow = field(default_factory=InflightWindow)
     probing: bool = False
     """Whether a probe is in flight. The next probe waits for its response or for the next heartbeat."""
-    due: bool = False
+    is_heartbeat_due: bool = False
     """Whether a heartbeat must be sent regardless of what is in flight."""
     is_urgent: bool = False
     """Whether the leader needs a prompt answer, for which a heartbeat may have to go out of band."""
@@ -170,7 +172,7 @@ class Progress:
                 begin = Index(self.acknowledged + 1)
         self.boot_id = boot_id
         self.probe(begin)
-        self.due = True
+        self.is_heartbeat_due = True
 
     def displace(self) -> None:
         """Reset the match index, because a server with different storage has connected under this node id."""
@@ -191,17 +193,17 @@ class Progress:
         self.inflight.clear()
         self.probing = False
 
-    def replicate(self, seq: int, flight: InflightRequest) -> None:
+    def replicate(self, seq: int, request: InflightRequest) -> None:
         """Switch to pipelining after a successful probe. Drop other probes, which may have been lost."""
         self.mode = Mode.REPLICATE
         self.transfer = None
-        self.next = max(self.next, Index(flight.last + 1))
+        self.next = max(self.next, Index(request.last + 1))
         self.inflight.clear()
-        self.inflight.add(seq, flight)
+        self.inflight.add(seq, request)
         self.probing = False
-        self.due = True  # commit index updates were held back during probing
+        self.is_heartbeat_due = True  # commit index updates were held back during probing
 
-    def lose(self) -> None:
+    def mark_data_lost(self) -> None:
         """Mark the follower as having lost data.
 
         The leader neither sends requests to this follower nor accepts its responses until the follower
@@ -209,10 +211,10 @@ class Progress:
         """
         self.has_lost_data = True
         self.match = Index(0)
-        self.answered = 0
+        self.answered_seq = 0
         self.probe(Index(self.acknowledged + 1))
 
-    def has(self, prev: Index) -> bool:
+    def has_acknowledged(self, prev: Index) -> bool:
         """Return whether the follower has acknowledged index `prev` in this term."""
         return 0 < prev <= self.acknowledged
 
@@ -221,9 +223,9 @@ class Progress:
         self.last_advance = now
         self.is_connection_proven = True
 
-    def acked(self, index: Index) -> None:
+    def record_acknowledgment(self, index: Index) -> None:
         """Record that the follower has durably stored every entry up to `index`."""
-        self.match = max(self.match, index)
+        self.match = max(self.match, index)  # a delayed response may report less than a later one did
         self.acknowledged = max(self.acknowledged, index)
         if self.inflight:
-            self.inflight.acked(index)
+            self.inflight.remove_through(index)

@@ -10,7 +10,11 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 def majority(size: int) -> int:
-    """Return how many servers form a majority in a group of `size` servers."""
+    """Return how many servers form a majority in a group of `size` servers.
+
+    Any two majorities share a server. Half would not do: four servers could split into two pairs, and each
+    pair could elect a leader.
+    """
     return size // 2 + 1
 
 
@@ -53,10 +57,17 @@ class Quorum(NamedTuple):
 
 def quorum_of(configuration: Configuration) -> Quorum:
     """Return a quorum that needs a majority of the voters, and of any outgoing voters (spec MEMBERS-3)."""
+    # Joint consensus needs both majorities (paper §6), because servers learn of a change at different times.
+    # While {A, B, C} becomes {C, D, E}, A and B may still use the old configuration, and elect a leader. If a
+    # majority of the new voters were enough for the others, D and E could elect a second one in the same term.
     lists = [configuration.voters, *([configuration.outgoing] if configuration.outgoing else [])]
     return Quorum(tuple(Group(voters, majority(len(voters))) for voters in lists))
 
 
 def all_of(voters: Members) -> Quorum:
-    """Return the unanimous quorum that a cluster's first election requires (spec FORM-3)."""
+    """Return the unanimous quorum that a cluster's first election requires (spec FORM-3).
+
+    Servers may discover different lists of founding members. If a majority were enough, two lists with a
+    server in common could each elect a leader without it.
+    """
     return Quorum((Group(voters, len(voters)),))

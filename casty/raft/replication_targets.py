@@ -13,6 +13,7 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
 
     `first` is the initial next index of any new follower.
     """
+    _track_removals(state, leadership)
     wanted = _followers(state, leadership)
     for server in leadership.progress.keys() - wanted:
         del leadership.progress[server]
@@ -21,6 +22,27 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
         leadership.progress[server] = progress
         if server in state.connected:
             progress.connect(state.connected[server], state.log.base_index)
+
+
+def _track_removals(state: State, leadership: Leadership) -> None:
+    """Record which connected servers have learned of their removal, and which have been added again.
+
+    A removed server keeps starting elections until it knows that its whole log is committed (spec MEMBERS-5).
+    The leader therefore replicates to it until then.
+    """
+    assert state.configurations is not None, "a leader has a log"
+    node_ids = {server.node_id for server in state.configurations.in_force.servers}
+    for server in state.connected:
+        progress = leadership.progress.get(server)
+        if server.node_id in node_ids:
+            leadership.removal_known_by.pop(server, None)
+            if progress is not None:
+                progress.is_leaving = False
+        elif progress is not None:
+            if progress.match >= state.configurations.index:
+                progress.is_leaving = True
+            if progress.is_leaving and progress.known_commit >= max(progress.match, progress.sent):
+                leadership.removal_known_by[server] = progress.boot_id
 
 
 def _followers(state: State, leadership: Leadership) -> set[ServerId]:
@@ -36,48 +58,38 @@ def _followers(state: State, leadership: Leadership) -> set[ServerId]:
         servers = {*state.configuration.voters, *state.configuration.outgoing}
     for server, boot_id in state.connected.items():
         if server.node_id in node_ids:
-            leadership.dismissed.pop(server, None)
-            if server in leadership.progress:
-                leadership.progress[server].is_leaving = False
             if state.commit_index:
                 servers.add(server)
-        elif _is_former_member(state, leadership, server) and leadership.dismissed.get(server) != boot_id:
-            servers.add(server)
+        elif _is_former_member(state, leadership, server):
+            knows_removal = leadership.removal_known_by.get(server) == boot_id
+            if not knows_removal:
+                servers.add(server)
     return servers - {state.me}
 
 
 def _is_former_member(state: State, leadership: Leadership, server: ServerId) -> bool:
-    """Return whether a server outside the configuration is a former member of this cluster.
-
-    As a side effect, stop replicating to a former member that knows about its removal and knows that all
-    the entries it was sent are committed. Until then, the former member could still start elections (spec
-    MEMBERS-5).
-    """
-    assert state.configurations is not None, "a leader has a log"
-    progress = leadership.progress.get(server)
-    if progress is None:
-        return state.clusters.get(server) == state.configurations.in_force.cluster_id
-    if progress.match >= state.configurations.index:
-        progress.is_leaving = True
-    if progress.is_leaving and progress.known_commit >= max(progress.match, progress.sent):
-        leadership.dismissed[server] = progress.boot_id
-    return True
+    """Return whether a server outside the configuration is a former member of this cluster."""
+    assert state.configuration is not None, "a leader has a log"
+    return server in leadership.progress or state.clusters.get(server) == state.configuration.cluster_id
 
 
-def answered_after(state: State, leadership: Leadership, seq: int) -> list[Progress]:
-    """Return the followers that have responded, in this term, to a request sent after `seq`.
+def request_heartbeats(state: State, leadership: Leadership, seq: int) -> None:
+    """Schedule an immediate heartbeat to each follower that has not responded to a request sent after `seq`.
 
-    The others are sent a heartbeat immediately. Each follower has at most one such heartbeat outstanding,
-    so that they do not pile up on a slow follower.
+    Each follower has at most one such heartbeat outstanding, so that they do not pile up on a slow follower.
     """
     for progress in leadership.progress.values():
-        if progress.asked_at_seq < progress.answered <= seq:
+        if progress.asked_at_seq < progress.answered_seq <= seq:
             progress.asked_at_seq = state.seq
             progress.is_urgent = True
             # Do not also queue a heartbeat behind the data, or frequent reads would fill the in-flight window.
             if not needs_out_of_band_heartbeat(state, progress):
-                progress.due = True
-    return [progress for progress in leadership.progress.values() if progress.answered > seq]
+                progress.is_heartbeat_due = True
+
+
+def answered_after(leadership: Leadership, seq: int) -> list[Progress]:
+    """Return the followers that have responded, in this term, to a request sent after `seq`."""
+    return [progress for progress in leadership.progress.values() if progress.answered_seq > seq]
 
 
 def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from casty.raft.events import Outcome, Result, Role
-from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.notices import Following
 from casty.raft.read_index import drop_reads
 from casty.raft.state import State
-from casty.raft.types import Millis, ServerId, Term
+from casty.raft.types import ConnectionHandle, Millis, ServerId, Term
 
 
 def restart_election_timer(state: State) -> None:
-    """Draw a new election timeout, uniformly from [election, 2 × election] (spec ELECT-1)."""
+    """Draw a new election timeout, uniformly from [election, 2 × election] (spec ELECT-1).
+
+    With equal timeouts, servers could campaign at the same moment and split the vote again and again (paper
+    §5.2).
+    """
     election = state.options.election_ms
     state.election_deadline = Millis(state.now + state.random.randint(election, 2 * election))
 
@@ -19,12 +22,15 @@ def restart_election_timer(state: State) -> None:
 def adopt_term(state: State, term: Term) -> None:
     """Advance to a higher term, as a follower that has not voted in it (spec TERM-1)."""
     state.set_hard(term, None)
-    state.leader = None
+    state.leader = None  # or this term's leader would be refused as a second one
     step_down(state)
 
 
 def step_down(state: State) -> None:
-    """Become a follower in the same term, keeping the vote and the known leader (spec VOTE-2, VOTE-5)."""
+    """Become a follower in the same term, keeping the vote and the known leader (spec VOTE-2, VOTE-5).
+
+    Only a new term frees the vote. Clearing it here would let a former candidate vote twice in one term.
+    """
     was_leader = state.role is Role.LEADER
     state.role = Role.FOLLOWER
     state.vote_round = None
@@ -45,12 +51,14 @@ def drop_leadership(state: State) -> None:
     if leadership.change is not None:
         state.out.outcomes.append(uncertain._replace(key=leadership.change.key))
     if leadership.transfer is not None:
-        has_successor = leadership.transfer.asked and state.term > leadership.term
+        has_successor = leadership.transfer.has_sent_timeout_now and state.term > leadership.term
         outcome = Outcome(None, Result.DONE) if has_successor else uncertain
         state.out.outcomes.append(outcome._replace(key=leadership.transfer.key))
     drop_reads(state, leadership)
+    # The next leader may put other entries at these indexes. If the proposals stayed here, committing those
+    # entries would report success for commands that were never applied.
     uncommitted = [index for index in state.proposals if index > state.commit_index]
-    state.out.lost.extend(state.proposals.pop(index) for index in uncommitted)
+    state.out.uncertain_proposals.extend(state.proposals.pop(index) for index in uncommitted)
 
 
 def follow(state: State, leader: ServerId) -> None:
@@ -70,18 +78,16 @@ def has_leader_contact(state: State) -> bool:
     return state.leader_contact is not None and state.now - state.leader_contact < state.options.election_ms
 
 
-def accept_leader(
-    state: State, sender: ServerId, request: AppendEntriesRequest | InstallSnapshotRequest, via: object
-) -> bool:
-    """Accept `sender` as the leader of the current term (spec APPEND-10).
+def on_leader_claim(state: State, sender: ServerId, via: ConnectionHandle) -> None:
+    """Follow `sender` as the leader of the current term, unless the term has another one (spec APPEND-10).
 
-    Return False if the term already has a different leader.
+    Two leaders in one term mean that some server is broken. The log compares only indexes and terms, so it
+    could not tell their entries apart. The second one gets an error, and `state.leader` does not change.
     """
     if state.configurations is None and not has_leader_contact(state):
         state.leader = None  # the previous leader may belong to another cluster (spec MEMBERS-14)
     if state.leader not in (None, sender):
-        text = f"{sender} claims to lead term {request.term}, whose leader is {state.leader}"
+        text = f"{sender} claims to lead term {state.term}, whose leader is {state.leader}"
         state.refuse(sender, via, "TWO_LEADERS", "APPEND-10", text)
-        return False
+        return
     follow(state, sender)
-    return True

@@ -72,8 +72,8 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_fr
         first = min(first, max(min(needed, default=first), cheaper_than_snapshot))
     for transfer in _transfers(state):
         following = Index(transfer.snapshot.last_included_index + 1)
-        most = max(options.kept_bytes_max, 2 * transfer.snapshot.size)
-        if following >= log.suffix_start(most, end):
+        bytes_max = max(options.kept_bytes_max, 2 * transfer.snapshot.size)
+        if following >= log.suffix_start(bytes_max, end):
             first = min(first, following)
     return first
 
@@ -126,13 +126,13 @@ def send_chunk(state: State, progress: Progress) -> None:
         return
     snapshot = transfer.snapshot
     offset = transfer.offset or 0
-    most = state.options.chunk_bytes_max
-    left = snapshot.size - offset
-    if not left or (transfer.offset is None and left > most):
+    bytes_max = state.options.chunk_bytes_max
+    bytes_left = snapshot.size - offset
+    if not bytes_left or (transfer.offset is None and bytes_left > bytes_max):
         _send(state, progress, transfer, offset, b"")
     else:
-        transfer.loading = LoadChunk(progress.server, snapshot, offset, min(left, most))
-        state.out.loads.append(transfer.loading)
+        transfer.loading = LoadChunk(progress.server, snapshot, offset, min(bytes_left, bytes_max))
+        state.out.storage_reads.append(transfer.loading)
 
 
 def on_chunk_loaded(state: State, load: LoadChunk, data: bytes | None) -> None:
@@ -212,8 +212,8 @@ def on_heartbeat_answered(state: State, transfer: Transfer, seq: int) -> None:
 
 
 def _continue_after(progress: Progress, index: Index) -> None:
-    progress.acked(index)
+    progress.record_acknowledgment(index)
     progress.probe(Index(progress.match + 1))
     progress.transfer = None
     progress.mode = Mode.REPLICATE
-    progress.due = True
+    progress.is_heartbeat_due = True

@@ -21,8 +21,8 @@ def on_transfer_requested(state: State, request: TransferRequested) -> None:
         reason = f"leadership is already being transferred to {leadership.transfer.to.node_id}"
         state.out.outcomes.append(Outcome(request.key, Result.BUSY, reason))
     else:
-        able = _eligible_successors(state, leadership)
-        chosen = [server for server in able if request.to in (None, server.node_id)]
+        successors = _eligible_successors(state, leadership)
+        chosen = [server for server in successors if request.to in (None, server.node_id)]
         if chosen:
             _begin(state, leadership, request.key, chosen[0])
         else:
@@ -51,11 +51,13 @@ def _begin(state: State, leadership: Leadership, key: object, to: ServerId) -> N
 def advance_transfer(state: State, leadership: Leadership) -> None:
     """Advance a leadership transfer, or abort it if its deadline has passed.
 
-    TimeoutNow is sent once every log entry is both committed and replicated to the target.
+    TimeoutNow is sent once every log entry is both committed and replicated to the target. A target that
+    lacked entries could lose the election, having deposed this leader for nothing. Uncommitted proposals would
+    end with an unknown outcome.
     """
     transfer = leadership.transfer
     if transfer is None:
-        _leave(state, leadership)
+        _transfer_if_removed(state, leadership)
         return
     progress = leadership.progress.get(transfer.to)
     if state.now >= transfer.deadline or progress is None:
@@ -64,23 +66,24 @@ def advance_transfer(state: State, leadership: Leadership) -> None:
             state.notice(SteppedDown(state.term, StepDownReason.REMOVED))
             step_down(state)
             return
-        result = Result.UNCERTAIN if transfer.asked else Result.REFUSED  # the request may still arrive
+        # A TimeoutNow that was sent may still arrive.
+        result = Result.UNCERTAIN if transfer.has_sent_timeout_now else Result.REFUSED
         reason = f"{transfer.to.node_id} did not take over in time"
         state.out.outcomes.append(Outcome(transfer.key, result, reason))
-    elif not transfer.asked and progress.match == state.log.last_index == state.commit_index:
-        transfer.asked = True
+    elif not transfer.has_sent_timeout_now and progress.match == state.log.last_index == state.commit_index:
+        transfer.has_sent_timeout_now = True
         transfer.deadline = Millis(state.now + state.options.election_ms)
         state.send(transfer.to, TimeoutNow(leadership.term))
 
 
-def _leave(state: State, leadership: Leadership) -> None:
+def _transfer_if_removed(state: State, leadership: Leadership) -> None:
     """Start a transfer if a committed configuration has removed this leader as a voter (spec MEMBERS-10)."""
     assert state.configurations is not None, "a leader has a log"
-    now = state.configurations.in_force
-    if now.has_vote(state.me) or state.configurations.index > state.commit_index:
+    current = state.configurations.in_force
+    if current.has_vote(state.me) or state.configurations.index > state.commit_index:
         return
     if state.log.term_at(state.commit_index) != leadership.term:
         return
-    able = _eligible_successors(state, leadership)
-    if able:
-        _begin(state, leadership, None, able[0])
+    successors = _eligible_successors(state, leadership)
+    if successors:
+        _begin(state, leadership, None, successors[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, NewType
@@ -23,6 +24,9 @@ StoreId = NewType("StoreId", bytes)
 
 ClusterId = NewType("ClusterId", bytes)
 """128 random bits drawn by the first leader; entry 1 and every snapshot carry them."""
+
+type ConnectionHandle = Hashable
+"""The host's own object for a connection, or None. The core only compares it and passes it back."""
 
 
 class ServerId(NamedTuple):

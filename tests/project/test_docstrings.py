@@ -11,6 +11,7 @@ from types import ModuleType
 
 import pytest
 
+import casty.raft
 from manual.api import PUBLIC, public_members
 
 DOCUMENTED = dict(PUBLIC)
@@ -60,3 +61,9 @@ def test_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     example.globs = vars(module)
     runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS)
     assert runner.run(example, clear_globs=False).failed == 0
+
+
+def test_host_loop_of_the_raft_core_runs() -> None:
+    results = doctest.testmod(casty.raft)
+    assert results.attempted > 0
+    assert results.failed == 0

@@ -185,15 +185,15 @@ class Server:
             self.received = received(self.received, ready.write)
         self.outbox += ready.messages
         self.applied += ready.apply
-        self.refused += ready.refused
-        self.overloaded += ready.overloaded
-        self.lost += ready.lost
-        self.passed += ready.passed
+        self.refused += ready.refused_not_leader
+        self.overloaded += ready.refused_overloaded
+        self.lost += ready.uncertain_proposals
+        self.passed += ready.passed_barriers
         self.notices += ready.notices
-        self.lost_data += ready.lost_data
+        self.lost_data += ready.stale_members
         self.outcomes += ready.outcomes
-        self.reads += ready.reads
-        for load in ready.loads:
+        self.reads += ready.read_indexes
+        for load in ready.storage_reads:
             if isinstance(load, LoadChunk):
                 self.chunk_loads.append(load)
             else:

@@ -40,9 +40,9 @@ def passed(n: Server) -> list[tuple[object, int]]:
     return found
 
 
-def would_pass(n: Server) -> bool:
+def has_committed_as_leader(n: Server) -> bool:
     """Return whether the server would pass a new barrier immediately."""
-    return n.raft.would_pass
+    return n.raft.has_committed_as_leader
 
 
 def test_leader_passes_read_barrier_after_committing_in_its_term() -> None:
@@ -52,12 +52,12 @@ def test_leader_passes_read_barrier_after_committing_in_its_term() -> None:
     n1 = leader(1, 1, 2)
     asks(n1, "before")
     assert passed(n1) == []  # it has all committed entries, but not the commit index
-    assert not would_pass(n1)
+    assert not has_committed_as_leader(n1)
     acknowledge(n1, N2)
     acknowledge(n1, N2)
     assert n1.commit == 4
     assert passed(n1) == [("before", 4)]
-    assert would_pass(n1)
+    assert has_committed_as_leader(n1)
     asks(n1, "after")
     assert passed(n1) == [("after", 4)]
 

@@ -55,7 +55,7 @@ def test_writes_become_durable_in_order() -> None:
     for _ in range(3):
         book.appends(1)
         tokens.append(book.write().token)
-    book.durable.persisted(tokens[1])
+    book.durable.on_persisted(tokens[1])
     assert (tokens, book.durable.index) == ([1, 2, 3], 2)
 
 
@@ -67,9 +67,9 @@ def test_a_term_counts_only_when_it_is_durable() -> None:
     book.appends(5)
     second = book.write().token
     before = book.durable.term
-    book.durable.persisted(first)
+    book.durable.on_persisted(first)
     between = book.durable.term
-    book.durable.persisted(second)
+    book.durable.on_persisted(second)
     assert (before, between, book.durable.term) == (1, 5, 5)
 
 
@@ -82,9 +82,9 @@ def test_late_write_completion_does_not_make_replacement_entries_durable() -> No
     old = book.write().token
     book.replaces(2, 2, 2)
     new = book.write().token
-    book.durable.persisted(old)
+    book.durable.on_persisted(old)
     after_old = book.durable.index
-    book.durable.persisted(new)
+    book.durable.on_persisted(new)
     assert (after_old, book.durable.index) == (1, 3)
 
 
@@ -99,7 +99,7 @@ def test_rewritten_entry_is_durable_only_after_its_latest_write() -> None:
         tokens.append(book.write().token)
     durable: list[int] = []
     for token in tokens:
-        book.durable.persisted(token)
+        book.durable.on_persisted(token)
         durable.append(book.durable.index)
     assert durable == [1, 1, 2]
 
@@ -167,7 +167,7 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
     old = book.write().token
     book.is_replaced_by(snapshot(2, 9))
     book.write()
-    book.durable.persisted(old)
+    book.durable.on_persisted(old)
     assert book.durable.index == 0
 
 
@@ -185,6 +185,6 @@ def test_log_is_idle_only_without_unwritten_changes_or_pending_writes() -> None:
         idle.append(book.durable.idle)
         token = book.write().token
         idle.append(book.durable.idle)
-        book.durable.persisted(token)
+        book.durable.on_persisted(token)
         idle.append(book.durable.idle)
     assert idle == [True, *[False, False, True] * 3]

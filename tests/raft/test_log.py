@@ -55,7 +55,7 @@ def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int
         kept = 0
         while kept < len(new) and first + kept <= len(have) and have[first + kept - 1] == new[kept]:
             kept += 1
-        assert make(have).first_difference(Index(first), commands(first, *new)) == kept
+        assert make(have).count_matching(Index(first), commands(first, *new)) == kept
 
 
 @for_each("terms", TERMS)

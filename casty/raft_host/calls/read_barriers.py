@@ -52,7 +52,7 @@ class ReadBarriers:
         raft = self._host.raft
         if raft is None or self._node.is_ending or self._node.failure.error is not None:
             return False
-        return raft.confirms_alone and self._host.applier.in_store.value >= raft.commit_index
+        return raft.can_confirm_reads_alone and self._host.applier.in_store.value >= raft.commit_index
 
     async def wait(self, seconds: float) -> None:
         """Wait until the store and the apply callback are up to date. Implements `read_barrier`."""

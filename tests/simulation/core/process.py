@@ -314,24 +314,24 @@ class Process:
         reports.
         """
         world = self.world
-        for proposal in (*ready.refused, *ready.overloaded):
+        for proposal in (*ready.refused_not_leader, *ready.refused_overloaded):
             world.clients.refused(self, proposal)
-        for proposal in ready.lost:
+        for proposal in ready.uncertain_proposals:
             world.clients.lost(self, proposal)
-        world.barriers.passed(self, ready.passed)
-        world.reads.answered(self, ready.reads)
+        world.barriers.passed(self, ready.passed_barriers)
+        world.reads.answered(self, ready.read_indexes)
         for outcome in ready.outcomes:
             if outcome.key is not None:  # None marks a change that the leader started itself
                 world.changes.ended(self, outcome)
-        for load in ready.loads:
+        for load in ready.storage_reads:
             if isinstance(load, LoadChunk):
                 self._load_chunk(load)
             else:
                 self._load(load)
         for notice in ready.notices:
             world.notices.append((world.schedule.now, self, notice))
-        world.stale_disks.on_data_loss(ready.lost_data)
-        for lost in ready.lost_data:
+        world.stale_disks.on_data_loss(ready.stale_members)
+        for lost in ready.stale_members:
             self.revisions.record_loss(lost)
             world.network.disconnect_stale(self, lost)
 

@@ -51,7 +51,7 @@ def situation(process: Process, status: Status) -> Situation:
         latest = next(reversed(model.chains))
         behind = max(-1, min(latest - status.term, 2))
         log = _compare_with_leader(process, model, latest)
-    return Situation(status.role, behind, log, bool(state.disk.gate), snapshot)
+    return Situation(status.role, behind, log, bool(state.disk.held), snapshot)
 
 
 def _compare_with_leader(process: Process, model: ClusterModel, term: int) -> str:

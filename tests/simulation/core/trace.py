@@ -55,9 +55,9 @@ class Trace:
             say(f"{head}{describe_effect(effect)}")
         for outcome in ready.outcomes:
             say(f"{head}{outcome.result}: {outcome.key} {outcome.reason}")
-        for read in ready.reads:
+        for read in ready.read_indexes:
             say(f"{head}{read.key} gets index {read.index}")
-        for name, proposals in (("refused", ready.refused), ("lost", ready.lost)):
+        for name, proposals in (("refused", ready.refused_not_leader), ("lost", ready.uncertain_proposals)):
             if proposals:
                 say(f"{head}{name} {len(proposals)} proposals")
         for level, text, _ in map(log_line, ready.notices):
