@@ -81,9 +81,17 @@ async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -
     assert await output_of("python bank.py", tmp_path) == "100"
 
 
+def test_home_page_begins_with_the_first_two_programs_of_the_readme() -> None:
+    """The copies must be exact, because only the README's programs are run."""
+    page = (DOCS / "index.md").read_text(encoding="utf-8")
+    assert [name for name, _, _ in BLOCK.findall(page)] == ["local", "raft", "home"]
+    for name in ("local", "raft"):
+        assert blocks(page)[name] == PROGRAMS[name]
+
+
 async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> None:
     page = (DOCS / "index.md").read_text(encoding="utf-8")
-    ((_, code, _),) = BLOCK.findall(page)
+    code, _ = blocks(page)["home"]
     (tmp_path / "bank.py").write_text(code)
     first, second = re.findall(r"^\$ (python .*)\n(.*)", page, re.MULTILINE)
     for command, output in (first, second):
