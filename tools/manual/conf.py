@@ -10,6 +10,7 @@ from casty import __version__
 project = "Casty"
 release = __version__
 extensions = [
+    "manual.field_dashes",
     "manual.rule_links",
     "myst_parser",
     "sphinx.ext.autodoc",
