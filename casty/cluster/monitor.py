@@ -13,7 +13,7 @@ from casty.remote.messaging import RemoteAsker
 from casty.remote.service import Service
 from casty.runtime.context import MessageContext
 
-ACTOR: Final = "$monitor"
+MONITOR_SERVICE: Final = "$monitor"
 
 REUSE_FACTOR: Final = 20
 """Message statistics are cached for this many times as long as it took to collect them from every actor."""
@@ -39,7 +39,10 @@ class MonitorService(Service):
             case {"op": "failures", "id": None | str() as failure_id}:
                 self._reply_with_failures(context, failure_id)
             case _:
-                text = f"{ACTOR} accepts only 'traffic' and 'failures' requests with their required fields"
+                text = (
+                    f"{MONITOR_SERVICE} accepts only 'traffic' and 'failures' requests "
+                    "with their required fields"
+                )
                 context.fail(CastyError(f"{text}, not {shown(msg)}"))
 
     def _reply_with_failures(self, ctx: MessageContext, failure_id: str | None) -> None:

@@ -8,7 +8,7 @@ import dataclasses
 import math
 from typing import Any, cast
 
-from casty.cluster.admin import ACTOR, ANSWER_SECONDS
+from casty.cluster.admin import ANSWER_SECONDS, CLUSTER_SERVICE
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
 from casty.monitoring.hosts import host_ids
@@ -17,7 +17,7 @@ from casty.network.roles import MEMBER
 from casty.node.status import NodeStatus
 from casty.raft.types import NodeId
 from casty.raft_host.calls.leader_route import PAUSE_SECONDS
-from casty.remote.watches import ACTOR as ACTORS_ACTOR
+from casty.remote.watches import ACTORS_SERVICE
 
 CATCH_UP_SECONDS = 1.0
 """How long a survey waits for replication lag, an election or a slow write to clear before reporting it."""
@@ -46,7 +46,7 @@ async def _with_non_member_hosts(parts: Parts, report: Report) -> Report:
         with contextlib.suppress(CastyError, TimeoutError):
             async with asyncio.timeout(ANSWER_SECONDS):
                 request = {"op": "hosting"}
-                hosting[node_id] = await ask_with_retry(parts, node_id, request, ANSWER_SECONDS, ACTORS_ACTOR)
+                hosting[node_id] = await ask_with_retry(parts, node_id, request, ANSWER_SECONDS, ACTORS_SERVICE)
 
     node_ids = [each for each in host_ids(report.distributed.values()) if each not in report.nodes]
     await asyncio.gather(*map(ask, node_ids))
@@ -54,7 +54,7 @@ async def _with_non_member_hosts(parts: Parts, report: Report) -> Report:
 
 
 async def ask_with_retry(
-    parts: Parts, node_id: str, request: dict[str, Any], seconds: float | None, actor: str = ACTOR
+    parts: Parts, node_id: str, request: dict[str, Any], seconds: float | None, actor: str = CLUSTER_SERVICE
 ) -> dict[str, Any]:
     """Ask a node's built-in actor, retrying connection failures for up to ANSWER_SECONDS.
 

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final, cast
 
 from casty.base.text import printable, truncate_utf8
-from casty.cluster.monitor import ACTOR
+from casty.cluster.monitor import MONITOR_SERVICE
 from casty.cluster.parts import Parts
 from casty.cluster.traffic import CLASS_FIELDS, CLASSES_MAX, LABEL_MAX, read_traffic
 from casty.errors import ApplicationError, CastyError
@@ -73,7 +73,7 @@ async def ask_monitors(parts: Parts, node_ids: Iterable[str], request: dict[str,
 
     async def ask(node_id: NodeId) -> None:
         if parts.remote.reaches(node_id, MEMBER):
-            ref = parts.remote.ref(node_id, ACTOR, MEMBER)
+            ref = parts.remote.ref(node_id, MONITOR_SERVICE, MEMBER)
             with contextlib.suppress(CastyError, ApplicationError):
                 replies[node_id] = await ref.ask(request, timeout=ANSWER_SECONDS)
 

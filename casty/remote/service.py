@@ -12,7 +12,7 @@ from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.errors import CastyError, OverloadedError
 from casty.node.options import checked_node_id
-from casty.remote.watches import ACTOR
+from casty.remote.watches import ACTORS_SERVICE
 from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry
 
@@ -84,7 +84,7 @@ class LongPolls:
             self.open.pop(key)[1].cancel()
         if len(self.open) >= OPEN_MAX:
             raise OverloadedError(
-                f"{OPEN_MAX:,} requests to {ACTOR} are already pending{self._registry.on_node()}"
+                f"{OPEN_MAX:,} requests to {ACTORS_SERVICE} are already pending{self._registry.on_node()}"
             )
         self._sweep_size = min(max(SWEEP_SIZE_MIN, 2 * len(self.open)), OPEN_MAX)
 
@@ -116,7 +116,7 @@ class ActorService(Service):
                 ctx.reply(self._hosting())
             case _:
                 raise ValueError(
-                    f"{ACTOR} accepts only 'watch' and 'hosting' requests with their required fields, "
+                    f"{ACTORS_SERVICE} accepts only 'watch' and 'hosting' requests with their required fields, "
                     f"not {shown(msg)}"
                 )
 

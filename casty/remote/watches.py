@@ -20,7 +20,7 @@ from casty.network.roles import Role
 from casty.node.node import Node
 from casty.raft.types import NodeId
 
-ACTOR: Final = "$actors"
+ACTORS_SERVICE: Final = "$actors"
 """The address of the `ActorService` that runs on every node."""
 
 
@@ -104,7 +104,7 @@ class RemoteWatches:
         """
         request = {"op": "watch", "actor": ref.address, "node": self._node.known_as}
         try:
-            reason, text = await self._ask_remote(node_id, role, ACTOR, request, None)
+            reason, text = await self._ask_remote(node_id, role, ACTORS_SERVICE, request, None)
         except ActorFailedError:
             raise
         except NodeUnreachableError:

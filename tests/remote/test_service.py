@@ -12,7 +12,7 @@ import pytest
 
 from casty import ActorFailedError, DistributedActorSystem
 from casty.remote.service import ActorService
-from casty.remote.watches import ACTOR
+from casty.remote.watches import ACTORS_SERVICE
 from casty.testing import Probe
 from tests.cluster.harness import client, meshed, pair, until
 from tests.network.inside import node_of
@@ -26,7 +26,7 @@ async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
     """
     monkeypatch.setattr("casty.remote.service.OPEN_MAX", 100)
     async with client(node_id="a") as a:
-        cell = node_of(a).registry.find(ACTOR)
+        cell = node_of(a).registry.find(ACTORS_SERVICE)
         assert cell is not None
         pending = cast("ActorService", cell.actor).watches.open
         for number in range(101):
@@ -36,7 +36,7 @@ async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
             await meshed(a, watcher)
             for number in range(count):
                 request = {"op": "watch", "actor": f"p{number}", "node": watcher.node_id}
-                asking = asyncio.create_task(watcher.ref(ACTOR, node="a").ask(request, timeout=None))
+                asking = asyncio.create_task(watcher.ref(ACTORS_SERVICE, node="a").ask(request, timeout=None))
                 asking.add_done_callback(lambda done: done.exception())
             await until(lambda: sum(node_id == watcher.node_id for node_id, _ in pending) == count)
 
@@ -48,10 +48,10 @@ async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
             with pytest.raises(
                 ActorFailedError, match=r"100 requests to \$actors are already pending on node a"
             ):
-                await b.ref(ACTOR, node="a").ask({"op": "watch", "actor": "p100", "node": "b"})
+                await b.ref(ACTORS_SERVICE, node="a").ask({"op": "watch", "actor": "p100", "node": "b"})
 
 
 async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
     async with pair() as (a, _):
         with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'hosting'"):
-            await a.ref(ACTOR, node="b").ask({"op": "spawn"})
+            await a.ref(ACTORS_SERVICE, node="b").ask({"op": "spawn"})

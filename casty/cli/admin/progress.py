@@ -28,7 +28,7 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, NotExecutedError
 from casty.node.status import NodeStatus
 from casty.raft_host.calls.log_service import checked
-from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.protocol.requests import REPLICAS_SERVICE
 
 REDRAW_SECONDS = 0.2
 """Minimum interval between updates on a terminal."""
@@ -159,7 +159,7 @@ async def run_scan(
     async def attempt() -> dict[str, Any]:
         nonlocal failures, is_scanning, reason
         try:
-            return checked(await parts.leader.ask(ACTOR, {"op": op}))
+            return checked(await parts.leader_route.ask(REPLICAS_SERVICE, {"op": op}))
         except CastyError as error:
             reason = str(error)
             failures += is_scanning
@@ -181,6 +181,6 @@ async def run_scan(
     with ProgressLine() as line:
         try:
             async with stall_timeout(seconds, poll):
-                return await parts.leader.retry(attempt, None)
+                return await parts.leader_route.retry(attempt, None)
         except TimeoutError:
             raise NotExecutedError(f"no leader responded within {seconds:g} s: {reason}") from None

@@ -22,7 +22,7 @@ from casty.cli.arguments import DEV_PORTS
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cli.output import warn
-from casty.cluster.admin import ACTOR, ANSWER_SECONDS
+from casty.cluster.admin import ANSWER_SECONDS, CLUSTER_SERVICE
 from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
@@ -158,7 +158,7 @@ async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
     reasons = list[str]()
     for _ in range(FIND_ATTEMPTS):
         try:
-            await system.lookup(ACTOR, timeout=1.0)
+            await system.lookup(CLUSTER_SERVICE, timeout=1.0)
         except ActorNotFoundError:
             reasons = [*refusals.reasons(), *refusals.problems()]
             if parts_of(system).mesh.has_untried_seeds:

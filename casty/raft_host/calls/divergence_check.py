@@ -10,7 +10,7 @@ from casty.errors import AskTimeoutError, CastyError, NodeUnreachableError, NotE
 from casty.network.roles import MEMBER
 from casty.raft.types import NodeId
 from casty.raft_host.apply.errors import ErrorReport
-from casty.raft_host.calls.log_service import ACTOR, checked
+from casty.raft_host.calls.log_service import LOG_SERVICE, checked
 from casty.raft_host.host import RaftHost
 from casty.remote.messaging import RemoteMessaging
 
@@ -80,5 +80,5 @@ class DivergenceCheck:
 
     async def _fetch_report(self, peer: NodeId, after: int, last: int) -> ErrorReport | None:
         request = {"op": "apply_errors", "after": after, "last": last}
-        answer = await self._remote.ref(peer, ACTOR, MEMBER).ask(request, timeout=ANSWER_SECONDS)
+        answer = await self._remote.ref(peer, LOG_SERVICE, MEMBER).ask(request, timeout=ANSWER_SECONDS)
         return ErrorReport.parse(checked(answer), after, last)

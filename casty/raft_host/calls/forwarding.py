@@ -32,7 +32,7 @@ from casty.raft.events import Reader
 from casty.raft.types import Index
 from casty.raft_host.calls.forwarded_commands import Command, ForwardedCommands, Outcome
 from casty.raft_host.calls.leader_route import LeaderRoute
-from casty.raft_host.calls.log_service import ACTOR, ERRORS, checked
+from casty.raft_host.calls.log_service import ERRORS, LOG_SERVICE, checked
 from casty.raft_host.host import RaftHost
 from casty.raft_host.proposals import RETRY_ADVICE
 from casty.serialization.packing import is_array
@@ -213,7 +213,7 @@ class Forwarder:
         request = {"op": "append", "term": raft.term, "serial": serial, "commands": pairs}
         # After a leadership transfer, the former leader's answer is usually on its way.
         grace_seconds = self._node.options.election_timeout / 2
-        answer = checked(await self._route.ask(ACTOR, request, grace_seconds=grace_seconds))
+        answer = checked(await self._route.ask(LOG_SERVICE, request, grace_seconds=grace_seconds))
         outcomes = answer.get("outcomes")
         if not is_array(outcomes) or len(outcomes) != len(commands):
             raise _malformed(answer)
@@ -262,7 +262,7 @@ def _parse_outcome(outcome: object) -> Outcome:
 
 
 def _malformed(answer: object) -> ProtocolError:
-    return ProtocolError("BAD_MESSAGE", "COMMIT-12", f"invalid response from {ACTOR}: {shown(answer)}")
+    return ProtocolError("BAD_MESSAGE", "COMMIT-12", f"invalid response from {LOG_SERVICE}: {shown(answer)}")
 
 
 def _uncertain(call: ForwardedCall, why: str) -> CommitUncertainError:

@@ -20,7 +20,7 @@ from casty.errors import (
 )
 from casty.serialization.packing import is_map
 
-ACTOR: Final = "$log"
+LOG_SERVICE: Final = "$log"
 
 
 class UnsupportedError(NotExecutedError):

@@ -21,7 +21,7 @@ from casty.raft.events import Reader
 from casty.raft.types import Index, NodeId, ServerId, StoreId, Term
 from casty.raft_host.calls.forwarded_commands import ForwardedCommands
 from casty.raft_host.calls.leader_route import LeaderRoute
-from casty.raft_host.calls.log_service import ACTOR, checked, refusal_of
+from casty.raft_host.calls.log_service import LOG_SERVICE, checked, refusal_of
 from casty.raft_host.host import RaftHost
 from casty.remote.messaging import RemoteAsker
 from casty.remote.service import Service
@@ -124,10 +124,12 @@ class ReadBarriers:
         assert raft is not None, "only members wait for a read barrier"
         # The term must be read after the batch was closed, or it would prove nothing about the later reads.
         reader = [raft.me.node_id, raft.me.store_id, self._node.identity.boot_id, raft.term]
-        answer = checked(await self._route.ask(ACTOR, {"op": "read", "reader": reader}))
+        answer = checked(await self._route.ask(LOG_SERVICE, {"op": "read", "reader": reader}))
         index = answer.get("index")
         if not isinstance(index, int):
-            raise ProtocolError("BAD_MESSAGE", "READ-1", f"invalid response from {ACTOR}: {shown(answer)}")
+            raise ProtocolError(
+                "BAD_MESSAGE", "READ-1", f"invalid response from {LOG_SERVICE}: {shown(answer)}"
+            )
         return Index(index)
 
 
@@ -177,7 +179,7 @@ class LogService(Service):
                     return {"outcomes": await self._forwarded.serve(peer, term, serial, commands)}
                 case _:
                     supported = "'read', 'apply_errors' and 'append' with their required fields"
-                    what = f"{ACTOR} supports only {supported}, not {shown(message.get('op'))}"
+                    what = f"{LOG_SERVICE} supports only {supported}, not {shown(message.get('op'))}"
                     raise SerializationError(f"{what}; run compatible versions of Casty")
         except CastyError as error:
             return refusal_of(error)

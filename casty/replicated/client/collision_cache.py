@@ -9,7 +9,7 @@ from casty.base.text import shown
 from casty.errors import ApplicationError, CastyError, UnknownTypeError
 from casty.raft_host.calls.leader_route import LeaderRoute
 from casty.raft_host.calls.log_service import checked
-from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.protocol.requests import REPLICAS_SERVICE
 from casty.serialization.relocation import Groups
 
 ASK_SECONDS: Final = 5.0
@@ -75,7 +75,7 @@ class NameCollisionCache:
             return False
 
         async def ask() -> dict[str, Any]:
-            return checked(await self._leader.ask(ACTOR, {"op": "namesakes", "type": name}))
+            return checked(await self._leader.ask(REPLICAS_SERVICE, {"op": "namesakes", "type": name}))
 
         try:
             self._reported[name] = await self._leader.retry(ask, ASK_SECONDS)

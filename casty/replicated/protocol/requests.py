@@ -16,7 +16,7 @@ from casty.network.scopes import Scope
 from casty.raft_host.calls.log_service import ERRORS, code_of
 from casty.serialization.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
 
-ACTOR: Final = "$replicas"
+REPLICAS_SERVICE: Final = "$replicas"
 """The service on each member that lists actor keys and handles administrative requests."""
 
 OPEN: Final = "open"

@@ -15,7 +15,7 @@ from casty.raft_host.calls.log_service import checked
 from casty.raft_host.host import RaftHost
 from casty.raft_host.members.health import Condition
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.protocol.requests import REPLICAS_SERVICE
 from casty.wire.messages import Peers
 
 ASKED_KEYS: Final = 32
@@ -170,5 +170,5 @@ class PeerVersions(MeshObserver):
         return False
 
     async def _ask(self, server: ServerId, **fields: object) -> dict[str, Any]:
-        service = self._remote.ref(server.node_id, ACTOR, MEMBER)
+        service = self._remote.ref(server.node_id, REPLICAS_SERVICE, MEMBER)
         return checked(await service.ask({"op": "reads", **fields}, timeout=ASK_SECONDS))

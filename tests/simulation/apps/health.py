@@ -260,7 +260,7 @@ def _parts_with_tables(node: Node) -> list[object]:
     host = parts.raft_host
     engine = parts.engine
     dispatcher = parts.engine.dispatcher
-    calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
+    calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader_route, parts.leases
     of_leader = engine.pipeline, engine.timers, engine.outbox, engine.leases
     for_others = (
         engine.reads,

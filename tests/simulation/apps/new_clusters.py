@@ -10,7 +10,7 @@ from casty.archive.timelines import OwnerId
 from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_restore
 from casty.cli.admin.repairs import ask
 from casty.cli.admin.status import fetch_cluster_report
-from casty.cluster.admin import ACTOR
+from casty.cluster.admin import CLUSTER_SERVICE
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
 from casty.raft_host.apply.snapshot_format import read_chunks, read_contents
 from casty.raft_host.disk.restore import begin_new_cluster
@@ -93,7 +93,7 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
     data = b""
     while True:
         request = {"op": "snapshot", "file_format": FORMAT, "backup": number, "offset": len(data)}
-        part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
+        part = await system.ref(CLUSTER_SERVICE, node=sources[0]).ask(request, timeout=10.0)
         if part["reason"]:
             raise ChangeRefusedError(part["reason"])
         number = part["backup"]
