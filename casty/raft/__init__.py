@@ -14,7 +14,10 @@ same with sockets and files.
 >>> from casty.raft.types import Recovered, ServerId
 >>> servers = [ServerId(name, Random(name).randbytes(16)) for name in ("n1", "n2", "n3")]
 >>> options = Options(expected_size=3)
->>> cores = {me: Raft(me, options, Recovered(me.store_id), Random(me.node_id), now=0) for me in servers}
+>>> cores = {}
+>>> for me in servers:
+...     recovered = Recovered(me.store_id)  # empty storage; after a restart, this holds the term, vote and log
+...     cores[me] = Raft(me, options, recovered, Random(me.node_id), now=0)
 >>> def deliver(server, event, now):
 ...     queue = deque([(server, event)])
 ...     while queue:
@@ -29,8 +32,13 @@ same with sockets and files.
 ...                 for entry in committed.entries:
 ...                     if entry.kind == "command":
 ...                         print(me.node_id, "applies", entry.data)
+...                 for proposal in committed.proposals.values():
+...                     print(me.node_id, "answers", proposal)
+...             for proposal in ready.refused_not_leader:
+...                 print(me.node_id, "refuses", proposal)
 
-The servers find each other, the first election timeout elects a leader, and a command is committed:
+`Discovered` names the servers that can form the cluster, and `Connected` says that requests can reach one of
+them. The first election timeout then elects a leader, which alone accepts commands:
 
 >>> for me in servers:
 ...     deliver(me, Discovered(frozenset(servers)), now=0)
@@ -42,8 +50,11 @@ The servers find each other, the first election timeout elects a leader, and a c
 >>> deliver(first.me, Ticked(), now)
 >>> print(first.me.node_id, "is the", first.role)
 n2 is the leader
->>> deliver(first.me, Proposed(proposal="my token", data=b"x = 1"), now)
+>>> deliver(servers[0], Proposed(proposal="request 1", data=b"x = 1"), now)
+n1 refuses request 1
+>>> deliver(first.me, Proposed(proposal="request 2", data=b"x = 1"), now)
 n2 applies b'x = 1'
+n2 answers request 2
 n1 applies b'x = 1'
 n3 applies b'x = 1'
 

@@ -61,8 +61,8 @@ def _is_settled(state: State, leadership: Leadership) -> bool:
         # One step at a time (paper §6). Until the joint configuration is committed, the old voters can still
         # elect a leader by themselves. If we went on to the new configuration, so could the new voters.
         state.configurations.index <= state.commit_index
-        # An earlier leader may have left a configuration on other servers that this leader has never seen.
-        # Once an entry of this term is committed, no later leader can have that configuration.
+        # An earlier leader may have left an uncommitted change on other servers, which would compete with ours.
+        # Once an entry of this term is committed, only logs with that entry can win, and they lack that change.
         and state.log.term_at(state.commit_index) == leadership.term
     )
 

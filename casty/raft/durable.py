@@ -65,10 +65,10 @@ class Durable:
             or bool(self.dirty_chunks)
         )
 
-    def hard_state_changed(self, hard: HardState) -> None:
+    def queue_hard_state(self, hard: HardState) -> None:
         self.dirty_hard = hard
 
-    def log_changed_from(self, first: Index) -> None:
+    def queue_log_from(self, first: Index) -> None:
         """Mark the log dirty from index `first` on. The old entries there no longer count as durable."""
         self.dirty_from = first if self.dirty_from is None else min(self.dirty_from, first)
         before = Index(first - 1)
@@ -80,19 +80,19 @@ class Durable:
                 break
             write.last_index = before
 
-    def snapshot_changed(self, snapshot: Snapshot, kept: tuple[Snapshot, ...] = ()) -> None:
+    def queue_snapshot(self, snapshot: Snapshot, kept: tuple[Snapshot, ...] = ()) -> None:
         """Queue a snapshot that covers a prefix of the existing log."""
         self.dirty_snapshot = snapshot
         self.kept = kept
 
-    def log_replaced_by(self, snapshot: Snapshot) -> None:
+    def queue_log_replacement(self, snapshot: Snapshot) -> None:
         """Queue a snapshot that replaces the whole log. No entry counts as durable until it is written."""
-        self.log_changed_from(Index(1))
+        self.queue_log_from(Index(1))
         self.dirty_from = Index(snapshot.last_included_index + 1)
         self.dirty_snapshot = snapshot
         self.kept = ()
 
-    def chunk_arrived(self, chunk: SnapshotChunk) -> None:
+    def queue_chunk(self, chunk: SnapshotChunk) -> None:
         """Queue a received snapshot chunk for writing. The leader sends no more until it is written."""
         self.dirty_chunks.append(chunk)
 

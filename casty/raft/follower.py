@@ -58,7 +58,7 @@ def _on_append_request(
     if state.leader != sender:
         _reject(state, sender, request, via)
         return
-    if not _has_previous(state, request):
+    if not _passes_consistency_check(state, request):
         _reject_with_hint(state, sender, request, via)
     else:
         _append_entries(state, sender, request, via)
@@ -105,7 +105,7 @@ def _check_entry_data(index: Index, entry: Entry) -> str | None:
     return None
 
 
-def _has_previous(state: State, request: AppendEntriesRequest) -> bool:
+def _passes_consistency_check(state: State, request: AppendEntriesRequest) -> bool:
     """Return whether the log matches the request's previous entry (Figure 2, step 2).
 
     This is the consistency check (paper §5.3; spec APPEND-2). If that entry matches, so does the whole log
@@ -143,7 +143,7 @@ def _append_entries(
         if first_new <= log.last_index:
             state.retract_acknowledgments(first_new)
         log.replace_from(first_new, new_entries)
-        state.disk.log_changed_from(first_new)
+        state.disk.queue_log_from(first_new)
         _adopt_configurations(state, first_new, new_entries)
     # This request proves that our log matches the leader's only up to `last_verified`. Later entries may be
     # left over from a deposed leader. Committing them would apply commands that the cluster never chose, and
@@ -159,7 +159,7 @@ def _append_entries(
 def _check_new_entries(
     state: State, sender: ServerId, request: AppendEntriesRequest, first: Index, entries: Sequence[Entry]
 ) -> tuple[str, str, str] | None:
-    """Check whether `entries` may be written to the log, starting at index `at`.
+    """Check whether `entries` may be written to the log, starting at index `first`.
 
     Return None if so. Otherwise, return an error code, the violated rule and a reason.
     """
@@ -209,8 +209,8 @@ def _acknowledge(
     """Acknowledge the entries up to index `match` once they are durable (spec APPEND-8).
 
     With `at_once`, a follower whose disk is busy also sends an early response for the prefix that is
-    already durable. It does so even if that prefix is the whole log, because an unrelated write such as a
-    snapshot could delay the full response for a long time.
+    already durable, or the leader would take it for dead. The write that delays the full response need not
+    be an entry: it can be a snapshot that takes a long time.
 
     The early response carries the durable term, which may be older than the request's. A request that
     introduced a new term gets no early response, because that term has yet to be written.

@@ -83,7 +83,7 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
         state.refuse(sender, via, "BAD_SNAPSHOT", "SNAP-3", text)
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
-    state.disk.chunk_arrived(SnapshotChunk(snapshot, request.offset, request.data))
+    state.disk.queue_chunk(SnapshotChunk(snapshot, request.offset, request.data))
     if request.done:
         _install(state, snapshot)
         state.incoming = None
@@ -102,9 +102,10 @@ def _install(state: State, snapshot: Snapshot) -> None:
     state.notice(InstallingSnapshot(index, size))
     state.retract_acknowledgments(Index(state.commit_index + 1))
     # The log ends before the snapshot, or conflicts with it. Discard all of it (step 7). Any entries after the
-    # snapshot's index continue another history, and behind the snapshot they would violate Log Matching.
+    # snapshot's index come from a deposed leader, and follow other entries than those in the snapshot. If we
+    # kept them, two logs could share an entry yet differ before it, which the consistency check cannot detect.
     state.log.restart(index, term)
-    state.disk.log_replaced_by(snapshot)
+    state.disk.queue_log_replacement(snapshot)
     state.snapshot = state.restoring = snapshot
     state.commit_index = index
     # These proposals may have been committed, but the snapshot does not reveal their outcomes.

@@ -115,12 +115,12 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
 
 
 def _measure_disk_lag(state: State, leadership: Leadership) -> None:
-    """Record how far a quorum of followers has written, unless the leader has yet to reach the last record.
+    """Measure how long the leader's disk takes to reach an index that a quorum of followers has written.
 
-    A disk that is only a few writes behind soon reaches the recorded index, which restarts the measurement.
+    A disk that is only a few writes behind soon reaches that index, which starts a new measurement.
     """
     if leadership.overtaken_at is None or state.disk.index >= leadership.overtaken_index:
-        followers_index = leadership.quorum.committed(_matches(leadership))
+        followers_index = leadership.quorum.highest_replicated(_matches(leadership))
         leadership.overtaken_index = followers_index
         leadership.overtaken_at = state.now if followers_index > state.disk.index else None
 
@@ -280,7 +280,8 @@ def responder_progress(state: State, sender: ServerId, request_term: Term) -> Pr
     leadership = state.leadership
     # A stale response must not count (paper §5.1). This server may have led an earlier term too, and the logs
     # may have been overwritten since. An acknowledgment from that term is about other entries at the same
-    # indexes, so counting it could commit entries that the follower does not have.
+    # indexes, so counting it could commit entries that the follower does not have. The caller also checks
+    # `seq`, but that alone would not do, because sequence numbers start over when this server restarts.
     if leadership is None or request_term != leadership.term:
         return None
     progress = leadership.progress.get(sender)
@@ -340,7 +341,7 @@ def advance_leader_commit(state: State) -> None:
         return
     # The leader counts its disk, not its log in memory (thesis §10.2.1). Otherwise a crash could leave a
     # committed entry on too few servers, and a candidate without it could win.
-    quorum_index = leadership.quorum.committed(_matches(leadership) | {state.me: state.disk.index})
+    quorum_index = leadership.quorum.highest_replicated(_matches(leadership) | {state.me: state.disk.index})
     if quorum_index <= state.commit_index:
         return
     # Figure 8 (paper §5.4.2): an entry of an earlier term is not safe just because a majority has it. Suppose

@@ -42,7 +42,7 @@ class Quorum(NamedTuple):
         """Return whether the servers in `granted` form a quorum."""
         return all(sum(voter in granted for voter in voters) >= needed for voters, needed in self.groups)
 
-    def committed(self, match: Mapping[ServerId, Index]) -> Index:
+    def highest_replicated(self, match: Mapping[ServerId, Index]) -> Index:
         """Return the highest index replicated on a quorum. Servers missing from `match` count as index 0."""
         none = Index(0)
         reached = [  # lists are faster than generators, and this runs for every response

@@ -22,7 +22,7 @@ def on_snapshot_taken(
         return
     state.snapshot = snapshot
     sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
-    state.disk.snapshot_changed(snapshot, kept=tuple(sent))
+    state.disk.queue_snapshot(snapshot, kept=tuple(sent))
     state.log.compact(Index(_first_kept(state, snapshot, keeps_entries, needed_from) - 1))
     if state.configurations is not None:
         state.configurations.compact(index)
@@ -44,7 +44,7 @@ def on_erasure_requested(state: State, index: Index) -> None:
     if state.incoming is not None and state.incoming.snapshot.last_included_index < index:
         state.drop_incoming()
     sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
-    state.disk.snapshot_changed(snapshot, kept=tuple(sent))
+    state.disk.queue_snapshot(snapshot, kept=tuple(sent))
     state.log.compact(Index(_first_kept(state, snapshot, keeps_entries=False, needed_from=None) - 1))
 
 
@@ -52,8 +52,8 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_fr
     """Return the first index to retain when compacting the log.
 
     Some entries covered by the snapshot are retained, so that a slightly lagging follower needs no
-    snapshot: `kept_entries` of them. A server rereads its log at each start, so it retains more only for its
-    followers and from `needed_from` on, and only as many as fit in the snapshot's size.
+    snapshot: `kept_entries` of them. A longer log slows down every start, so further entries are retained only
+    if a follower lacks them or `needed_from` asks for them, and only as many as fit in the snapshot's size.
 
     Entries that follow a snapshot being transferred are also retained, or its receiver would immediately
     need another snapshot and never catch up. They are discarded once they exceed both `kept_bytes_max` and

@@ -101,7 +101,7 @@ class Configuration(NamedTuple):
 
 
 class EntryKind(StrEnum):
-    """The type of a Raft log entry. Only command entries are passed to the application."""
+    """The type of a Raft log entry. The host passes only command entries to the application."""
 
     MEMBERS = "members"
     NOOP = "noop"

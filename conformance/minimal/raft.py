@@ -150,7 +150,8 @@ class Raft:
         # Leaving it now would let the new voters do so, too (paper §6).
         if max(self.disk.configurations) > self.commit:
             return
-        # Until it commits an entry of its own term, this leader's configuration may be out of date.
+        # An earlier leader may have left an uncommitted change on other servers. Once an entry of this term is
+        # committed, no server can win an election with that change in its log.
         if self.term_at(self.commit) != self.disk.term:
             return
         if self.members.outgoing or self.members.newcomers:  # MEMBERS-8, MEMBERS-9
@@ -279,10 +280,10 @@ class Raft:
         self.answer(link, request, vote_granted=is_granted)
 
     def on_vote_response(self, link: Link, response: Struct) -> None:
-        # A vote from an earlier round says nothing about this one: the voter may have chosen a rival since.
+        # An earlier vote, or a pre-vote, says nothing about this round: the voter may have chosen a rival.
         if response.seq != self.seq or response.request_term != self.disk.term:  # TERM-3
             return
-        # A pre-vote promises nothing. If it counted as a vote, two candidates could win the same term.
+        # The round may be over. A late grant would make a new leader, or its follower, campaign again.
         expected_role = "candidate" if response.type == "VOTE_RESPONSE" else "pre-candidate"
         if response.vote_granted and self.role == expected_role:
             self.count_vote(link.server)
@@ -373,8 +374,8 @@ class Raft:
         follower = self.followers.get(link.server)
         if self.role != "leader" or follower is None or follower.link is not link:
             return
-        # A response from an earlier term describes a log that may have been overwritten since. Counting it
-        # could commit an entry that no majority has (TERM-3).
+        # A response from an earlier term describes a log that may have been overwritten since, so it must
+        # not count toward a commit (TERM-3). The check of `seq` below would drop it, too.
         if response.request_term != self.disk.term:
             return
         sent = follower.in_flight.get(response.seq)
@@ -559,7 +560,7 @@ class Raft:
             if not (message.formation and has_same_founders):  # FORM-4
                 return
         # A higher term means that another server may lead by now (paper §5.1, TERM-1). A pre-vote request is
-        # exempt, or merely asking would depose the leader.
+        # exempt: it must change nothing, even if its sender's term is higher.
         if message.term > self.disk.term and message.type not in ("PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
             self.disk.write(term=message.term, vote=None)
             self.leader = None

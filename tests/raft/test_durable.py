@@ -27,11 +27,11 @@ class TrackedLog:
 
     def replaces(self, first: int, *terms: int) -> None:
         self.log.replace_from(Index(first), commands(first, *terms))
-        self.durable.log_changed_from(Index(first))
+        self.durable.queue_log_from(Index(first))
 
     def is_replaced_by(self, snapshot: Snapshot) -> None:
         self.log.restart(snapshot.last_included_index, snapshot.last_included_term)
-        self.durable.log_replaced_by(snapshot)
+        self.durable.queue_log_replacement(snapshot)
 
     def write(self) -> Write:
         return self.durable.take_write(self.log, NOW)
@@ -42,7 +42,7 @@ def test_changes_of_one_step_go_into_a_single_write() -> None:
     write.
     """
     book = TrackedLog(1)
-    book.durable.hard_state_changed(HardState(Term(2), N2))
+    book.durable.queue_hard_state(HardState(Term(2), N2))
     book.appends(*[2] * 100)
     assert book.write() == Write(1, HardState(Term(2), N2), None, Index(2), commands(2, *[2] * 100))
     assert not book.durable.is_dirty
@@ -62,7 +62,7 @@ def test_writes_become_durable_in_order() -> None:
 def test_a_term_counts_only_when_it_is_durable() -> None:
     """[TERM-4] A later write that has no term and vote does not lower the durable term."""
     book = TrackedLog()
-    book.durable.hard_state_changed(HardState(Term(5)))
+    book.durable.queue_hard_state(HardState(Term(5)))
     first = book.write().token
     book.appends(5)
     second = book.write().token
@@ -143,7 +143,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
     """
     book = TrackedLog(1, 1, 1)
     book.log.compact(Index(2))
-    book.durable.snapshot_changed(snapshot(2, 1))
+    book.durable.queue_snapshot(snapshot(2, 1))
     assert (book.write(), book.durable.index) == (
         Write(1, None, snapshot(2, 1), base=LogBase(Index(2), Term(1))),
         3,
@@ -175,9 +175,9 @@ def test_log_is_idle_only_without_unwritten_changes_or_pending_writes() -> None:
     """[PERSIST-2] A reply may be sent immediately only if no change is unwritten and no write is pending."""
     book = TrackedLog()
     changes: list[Callable[[], None]] = [
-        lambda: book.durable.hard_state_changed(HardState(Term(2))),
-        lambda: book.durable.log_changed_from(Index(1)),
-        lambda: book.durable.snapshot_changed(snapshot(1, 1)),
+        lambda: book.durable.queue_hard_state(HardState(Term(2))),
+        lambda: book.durable.queue_log_from(Index(1)),
+        lambda: book.durable.queue_snapshot(snapshot(1, 1)),
     ]
     idle = [book.durable.idle]
     for change in changes:

@@ -40,7 +40,7 @@ def test_quorum_index_is_correct_for_all_small_clusters(size: int) -> None:
     cases = list(product(range(4), repeat=size))
     quorum = quorum_of(configuration(size))
     voters = members(size)
-    found = [quorum.committed(dict(zip(voters, map(Index, case), strict=True))) for case in cases]
+    found = [quorum.highest_replicated(dict(zip(voters, map(Index, case), strict=True))) for case in cases]
     assert found == [reached_by_counting(case) for case in cases]
 
 
@@ -58,7 +58,7 @@ def test_only_voters_count() -> None:
     """[MEMBERS-3] The votes and acknowledgments of learners and newcomers do not count toward a quorum."""
     quorum = quorum_of(configuration(3, learners=(N4,), newcomers=(N5,)))
     assert not quorum.reached({N1, N4, N5})
-    assert quorum.committed({N1: Index(5), N4: Index(5), N5: Index(5)}) == 0
+    assert quorum.highest_replicated({N1: Index(5), N4: Index(5), N5: Index(5)}) == 0
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_a_joint_quorum_is_a_majority_of_both_lists(
     for granted in (set(some) for size in range(6) for some in combinations(members(5), size)):
         both = all(2 * len(granted & set(group)) > len(group) for group in (voters, outgoing))
         match = {server: Index(7 if server in granted else 4) for server in members(5)}
-        assert (quorum.reached(granted), quorum.committed(match)) == (both, 7 if both else 4)
+        assert (quorum.reached(granted), quorum.highest_replicated(match)) == (both, 7 if both else 4)
 
 
 def test_formation_requires_every_server() -> None:
