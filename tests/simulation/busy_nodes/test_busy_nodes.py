@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.busy_nodes.run import run_seed
+from tests.simulation.isolation import check_seed
 from tests.support import seeds
 
 
@@ -13,6 +13,4 @@ from tests.support import seeds
 @pytest.mark.slow_except("0", "3", "7", "9")
 def test_a_busy_node_is_slow_but_loses_nothing(seed: int) -> None:
     """[ACTOR-4], PEER-9: Handlers of up to 400 ms close no connection, and lose no message."""
-    violations = run_seed(seed)
-    if violations:
-        pytest.fail(f"seed {seed}:\n" + "\n".join(violations), pytrace=False)
+    check_seed("tests.simulation.busy_nodes", seed)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.graceful_stops.run import run_seed
+from tests.simulation.isolation import check_seed
 from tests.support import seeds
-
-VIOLATIONS_SHOWN_MAX = 20
 
 
 @pytest.mark.extended
@@ -19,7 +17,4 @@ def test_a_graceful_stop_loses_nothing_in_silence(seed: int) -> None:
 
     [ACTOR-80] A job that has finished runs again only if its worker has said so.
     """
-    violations = run_seed(seed)
-    if violations:
-        shown = "\n".join(violations[:VIOLATIONS_SHOWN_MAX])
-        pytest.fail(f"seed {seed} has {len(violations)} violations:\n{shown}", pytrace=False)
+    check_seed("tests.simulation.graceful_stops", seed)

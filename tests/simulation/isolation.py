@@ -1,0 +1,44 @@
+"""Runs a seed of a property test in a new interpreter, so that the run depends on nothing but the seed.
+
+A node describes to its peers the classes that it could decode: those of its trusted packages, and every
+subclass of `ApplicationError`. In pytest's process, that includes the classes of all collected tests. They
+change the size of those frames, and with it the timing of the whole run. A seed that failed in the whole test
+suite could then pass when it is run alone.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Final
+
+import pytest
+
+from tests.support import ROOT
+
+VIOLATIONS_SHOWN_MAX: Final = 20
+
+PRINT_VIOLATIONS: Final = """
+import logging
+from {package}.run import run_seed
+
+logging.getLogger("casty").addHandler(logging.NullHandler())  # the check decides which warnings are expected
+for violation in run_seed({seed}):
+    print(violation)
+"""
+
+
+def check_seed(package: str, seed: int) -> None:
+    """Call `run_seed` of the module `run` in `package`, and fail the test if that finds a violation.
+
+    Anything on standard error fails the test too, such as a Python warning or a log call that failed.
+    """
+    program = PRINT_VIOLATIONS.format(package=package, seed=seed)
+    command = [sys.executable, "-X", "utf8", "-W", "error", "-c", program]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, encoding="utf-8", check=False)
+    violations = result.stdout.splitlines()
+    if violations:
+        shown = "\n".join(violations[:VIOLATIONS_SHOWN_MAX])
+        pytest.fail(f"seed {seed} has {len(violations)} violations:\n{shown}", pytrace=False)
+    if result.returncode != 0 or result.stderr:
+        pytest.fail(f"seed {seed} exited with status {result.returncode}:\n{result.stderr}", pytrace=False)
