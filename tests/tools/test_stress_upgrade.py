@@ -15,7 +15,7 @@ import pytest
 from stress import cli
 from stress.nodes import CheckError
 from stress.transfers.accounts import Statement
-from stress.upgrade import messages, revisions
+from stress.upgrade import forwarding, messages, revisions
 from stress.upgrade import run as upgrade
 from stress.upgrade.ledger import Ledger
 from stress.upgrade.revisions import RevisionError, Version
@@ -222,3 +222,24 @@ def test_only_recent_messages_count_as_deliveries(tmp_path: Path) -> None:
     (tmp_path / "n2.handled").write_text("n1 n2 9 0\nn1 n2 1")
 
     assert messages.list_missing_deliveries(tmp_path, ["n1", "n2"], since=10.0) == ["n1 to n2"]
+
+
+@pytest.mark.parametrize(
+    ("applied", "error"),
+    [
+        ([0, 1], "applied command 1, which was refused as unsupported"),
+        ([0, 2], "applied command 2, which was refused as not executed"),
+        ([0, 3, 3], "applied command 3 2 times"),
+    ],
+)
+def test_a_forwarded_command_is_applied_only_as_its_call_reported(applied: list[int], error: str) -> None:
+    outcomes: dict[int, forwarding.Outcome] = {
+        0: "committed",
+        1: "unsupported",
+        2: "not executed",
+        3: "unknown",
+    }
+    assert forwarding.list_missing(outcomes, []) == [0]
+    forwarding.audit("n1", outcomes, [0, 3])
+    with pytest.raises(CheckError, match=error):
+        forwarding.audit("n1", outcomes, applied)

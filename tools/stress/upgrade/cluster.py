@@ -7,17 +7,19 @@ import itertools
 import math
 import re
 import time
-from collections.abc import Mapping, Set
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import astuple
 from pathlib import Path
 from typing import Any, Final
 
 from stress.nodes import CheckError, Nodes
 from stress.transfers.accounts import Statement
-from stress.upgrade import access, messages, process
+from stress.upgrade import access, forwarding, messages, process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import Processes
+from stress.upgrade.revisions import Version, version_in
 
 MEMBERS: Final = ("n1", "n2", "n3")
 HOST: Final = "host"
@@ -41,6 +43,12 @@ REPLAYS: Final = 10
 HALLS: Final = 3
 """The number of the host's distributed actors that a check calls."""
 
+FORWARDING_SINCE: Final = Version(1, 6, 0)
+"""The first version that has `append_command(forward=True)`, and accepts such calls as the leader."""
+
+FORWARDED_COMMANDS: Final = 5
+"""The number of commands that each member forwards at a time."""
+
 
 class Cluster(Processes):
     """Three members with an archive, a non-member host of distributed actors, and two clients, all with TLS.
@@ -61,6 +69,10 @@ class Cluster(Processes):
         """The Unix time from which all nodes run the new version, and only stop gracefully."""
         # The clients try to reuse the last card's number at any time, so that card must keep it.
         self._cards_to_reissue = itertools.cycle(range(CARDS - 1))
+        self._outcomes: dict[int, forwarding.Outcome] = {}
+        """The outcome of each forwarded command, by its number."""
+        self._replayed = Counter[str]()
+        """The number of forwarded commands that "old" and "new" members replayed when they restarted."""
 
     async def form(self) -> None:
         """Start all members on the old version, and a client on each version."""
@@ -91,14 +103,20 @@ class Cluster(Processes):
         await self._start_host(version)
 
     async def switch(self, name: str, version: str, *, kill: bool = False) -> None:
-        """Restart a member on another version, with a snapshot and later log entries in its data directory."""
+        """Restart a member on another version, with a snapshot and later log entries in its data directory.
+
+        If the leader supports forwarding, those entries include forwarded commands, which the member replays.
+        """
         signature = self._signature(name)
         await self._call(name, "snapshot")
         await self._wait_for_progress()
+        forwarded = await self._forward_commands()
+        await self._check_commands([name])
         await self._stop(name, kill=kill)
         await self._start_member(name, version)
         await self._wait_until_ready(name)
         await self._wait_for_restore(name, {signature})
+        await self._check_replay(name, forwarded)
 
     async def restart_all(self) -> None:
         """Restart each node gracefully, one at a time. Call this once all nodes run the new version.
@@ -113,6 +131,15 @@ class Cluster(Processes):
     def audit_messages(self) -> str:
         """After `finish`, check the messages to ordinary actors since `restart_all`, and describe them."""
         return messages.audit(self._nodes.folder, NODES, self._upgraded_at)
+
+    def describe_forwarding(self) -> str:
+        """Describe the outcomes of all calls with `forward=True`, and how many commands were replayed."""
+        counts = Counter(self._outcomes.values())
+        return (
+            f"of {counts.total():,} calls with forward=True, {counts['committed']:,} committed, and "
+            f"{counts['unsupported']:,} were refused by an old leader without effect; after a restart, old "
+            f"members replayed {self._replayed['old']:,} of them, and new members {self._replayed['new']:,}"
+        )
 
     async def send_snapshot(self, leader: str, name: str) -> None:
         """Keep a member down until the others have compacted their logs, so that it needs a snapshot."""
@@ -140,6 +167,7 @@ class Cluster(Processes):
                 break
         segment_count = self._count_segments()
         await self._audit()
+        await self._check_forwarding(leader)
         await self._check_halls()
         await self._check_unique_index(leader)
         await self._check_features(MEMBERS)
@@ -174,6 +202,7 @@ class Cluster(Processes):
             raise CheckError(f"{name} sees other accounts than the cluster did when it stopped")
         await self._check_index(name)
         await self._check_uniqueness(name)
+        await self._check_commands([name])
         await self._stop(name)
 
     def _signature(self, name: str) -> str:
@@ -311,6 +340,56 @@ class Cluster(Processes):
                     f"expected: {expected}"
                 )
             await self._call(member, "lead")
+
+    def _can_forward(self, name: str) -> bool:
+        return version_in(self._trees[self.versions[name]]) >= FORWARDING_SINCE
+
+    async def _forward_commands(self) -> dict[int, forwarding.Outcome]:
+        """Append new commands with `forward=True` on each member that can, and return their outcomes."""
+        outcomes: dict[int, forwarding.Outcome] = {}
+        for name in filter(self._can_forward, MEMBERS):
+            first = len(self._outcomes)
+            numbers = list(range(first, first + FORWARDED_COMMANDS))
+            outcomes.update(zip(numbers, await self._call(name, "forward", numbers), strict=True))
+            self._outcomes.update(outcomes)
+        return outcomes
+
+    async def _check_forwarding(self, leader: str) -> None:
+        """Check that this leader commits forwarded commands or, if it is too old, refuses them."""
+        expected = "committed" if self._can_forward(leader) else "unsupported"
+        found: dict[int, forwarding.Outcome] = {}
+        # A busy machine can cause an election, so one round with other outcomes is not a failure.
+        async for _ in self._polls(
+            lambda: f"under {leader}, forwarded calls gave {found}; expected {expected}"
+        ):
+            await self._call(leader, "lead")
+            found.clear()
+            found.update(await self._forward_commands())
+            if all(outcome == expected for outcome in found.values()):
+                break
+        await self._check_commands(MEMBERS)
+
+    async def _check_commands(self, names: Sequence[str]) -> None:
+        """Wait until these members have applied each committed command once, and no refused one."""
+        problems: list[str] = []
+        async for _ in self._polls(lambda: "; ".join(problems)):
+            problems.clear()
+            for name in names:
+                applied = await self._call(name, "commands")
+                forwarding.audit(name, self._outcomes, applied)
+                missing = forwarding.list_missing(self._outcomes, applied)
+                if missing:
+                    problems.append(f"{self._signature(name)} did not apply the forwarded commands {missing}")
+            if not problems:
+                return
+
+    async def _check_replay(self, name: str, outcomes: Mapping[int, forwarding.Outcome]) -> None:
+        """Check that a restarted member has read these commands from its log, if they were committed."""
+        await self._check_commands([name])
+        missing = forwarding.list_missing(outcomes, await self._call(name, "commands_from_log"))
+        if missing:
+            raise CheckError(f"{self._signature(name)} did not replay the forwarded commands {missing}")
+        self._replayed[self.versions[name]] += list(outcomes.values()).count("committed")
 
     async def _check_halls(self) -> None:
         """Check that the members, the host and both clients reach the host's actors."""

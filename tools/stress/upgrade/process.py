@@ -1,8 +1,10 @@
 """The program of every member, host, client and embedded node in the upgrade test.
 
-It runs on both versions of Casty, so it and its imports may use only the public API that they share. Each line
-of standard input is a JSON list of a method name and its arguments, and is answered with the result. The
-process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
+It runs on both versions of Casty, so it and its imports may use only the public API that they share. The
+exception is `Member.forward`, which the drill calls only on a version that has it.
+
+Each line of standard input is a JSON list of a method name and its arguments, and is answered with the result.
+The process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from casty.cluster.system import parts_of
 from casty.wire import store_formats
 from stress.nodes import EXPECTED, POLL_SECONDS, CheckError, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
-from stress.upgrade import access, features
+from stress.upgrade import access, features, forwarding
 from stress.upgrade.cards import CARDS, Card, UniqueCard, is_taken
 from stress.upgrade.messages import Messenger
 
@@ -149,16 +151,43 @@ class Node(Process):
 
 
 class Member(Node):
-    """A member that signs its snapshots, so that the test can see whose snapshots another member restores."""
+    """A member that signs its snapshots, so that the test can see whose snapshots another member restores.
+
+    Its state is the list of the forwarded commands that it has applied.
+    """
 
     def __init__(self, system: DistributedActorSystem, signature: str) -> None:
         super().__init__(system)
+        self._signature = signature
         self._restored: list[str] = []
-        system.set_apply_callback(lambda _: None)
-        system.set_snapshot_callbacks(signature.encode, self._restore)
+        self._commands: list[int] = []
+        self._commands_from_log: list[int] = []
+        system.set_apply_callback(self._apply)
+        system.set_snapshot_callbacks(self._save, self._restore)
 
-    def _restore(self, signature: bytes) -> None:
-        self._restored.append(signature.decode())
+    def _apply(self, command: str | forwarding.Command) -> None:
+        if isinstance(command, forwarding.Command):
+            self._commands.append(command.number)
+            self._commands_from_log.append(command.number)
+
+    def _save(self) -> bytes:
+        return json.dumps([self._signature, self._commands]).encode()
+
+    def _restore(self, snapshot: bytes) -> None:
+        signature, self._commands = json.loads(snapshot)
+        self._restored.append(signature)
+
+    async def forward(self, numbers: list[int]) -> list[forwarding.Outcome]:
+        """Append these commands concurrently with `forward=True`, and return the outcome of each."""
+        return await asyncio.gather(*(forwarding.forward(self._system, number) for number in numbers))
+
+    async def commands(self) -> list[int]:
+        """Return the numbers of all forwarded commands in this member's state."""
+        return self._commands
+
+    async def commands_from_log(self) -> list[int]:
+        """Return the numbers of the forwarded commands that this process did not get from a snapshot."""
+        return self._commands_from_log
 
     async def restored(self) -> list[str]:
         """Return the signatures of the snapshots that this process has restored."""

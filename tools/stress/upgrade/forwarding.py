@@ -1,0 +1,47 @@
+"""The upgrade drill's calls of `append_command(forward=True)`, and the check of what the members applied."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from casty import DistributedActorSystem
+from casty.errors import NotExecutedError
+from stress.nodes import EXPECTED, CheckError
+
+type Outcome = Literal["committed", "unsupported", "not executed", "unknown"]
+"""What a call reported. A leader that is older than 1.6 refuses it as "unsupported"."""
+
+
+@dataclass(frozen=True)
+class Command:
+    """A forwarded command. The drill uses each number once."""
+
+    number: int
+
+
+async def forward(system: DistributedActorSystem, number: int) -> Outcome:
+    """Append `Command(number)` through the leader, and return what the call reported."""
+    try:
+        await system.append_command(Command(number), forward=True)
+    except NotExecutedError as error:
+        return "unsupported" if "does not support forward=True" in str(error) else "not executed"
+    except EXPECTED:
+        return "unknown"
+    return "committed"
+
+
+def list_missing(outcomes: Mapping[int, Outcome], applied: Sequence[int]) -> list[int]:
+    """List the numbers of the committed commands that a member has not applied yet."""
+    return [number for number, outcome in outcomes.items() if outcome == "committed" and number not in applied]
+
+
+def audit(member: str, outcomes: Mapping[int, Outcome], applied: Sequence[int]) -> None:
+    """Raise CheckError if a member has applied a command twice, or one whose call reported no effect."""
+    for number, count in Counter(applied).items():
+        if outcomes[number] in ("unsupported", "not executed"):
+            raise CheckError(f"{member} applied command {number}, which was refused as {outcomes[number]}")
+        if count > 1:
+            raise CheckError(f"{member} applied command {number} {count} times")
