@@ -113,8 +113,7 @@ def append_configuration(state: State, leadership: Leadership, configuration: Co
     assert state.configurations is not None, "a leader has a log"
     index = state.append(EntryKind.MEMBERS, encode_configuration(configuration))
     state.configurations.add(index, (state.log.entry(index),))
-    # Do not wait for the commit (paper §6). The new configuration must be committed by its own quorum, or that
-    # quorum could later elect a leader that lacks committed entries.
+    # A configuration is in force as soon as it is in the log, so its own quorum commits it (paper §6).
     leadership.quorum = quorum_of(configuration)
     leadership.is_steady = False
     refresh_followers(state, leadership, index)

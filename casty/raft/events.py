@@ -283,7 +283,8 @@ class Restored(NamedTuple):
 class Passed(NamedTuple):
     """This server has caught up with its leader, as requested by `BarrierSet`.
 
-    `commit_index` covers every entry that was committed when the request was made.
+    `commit_index` covers every entry that was committed when the request was made, unless the leader had been
+    deposed without knowing it (see `casty.raft.barrier`).
     """
 
     key: Hashable

@@ -25,7 +25,7 @@ class Options:
     inflight_requests_max: int = 64
     """Maximum in-flight requests per follower, apart from heartbeats. More would only sit in socket buffers."""
     inflight_bytes_max: int = 8 << 20
-    """Maximum entry data in flight per follower: half the backlog at which a connection is closed."""
+    """Maximum entry data in flight per follower: half the backlog at which Raft messages are dropped."""
     slow_link_bytes: int = 64 << 10
     """How much the slowest supported connection carries in one election timeout (spec LEADER-14)."""
     log_memory_bytes: int = 64 << 20

@@ -168,7 +168,7 @@ class LogBase:
 
 
 class Write(NamedTuple):
-    """A set of changes to the durable state, to be written in field order.
+    """A set of changes to the durable state. Storage writes `chunks` first, and then the rest in field order.
 
     Writes become durable in token order. Storage may cover several with a single fsync.
     """

@@ -283,7 +283,7 @@ class Raft:
         # An earlier vote, or a pre-vote, says nothing about this round: the voter may have chosen a rival.
         if response.seq != self.seq or response.request_term != self.disk.term:  # TERM-3
             return
-        # The round may be over. A late grant would make a new leader, or its follower, campaign again.
+        # The round may be over. A late pre-vote would make a server campaign although it has found a leader.
         expected_role = "candidate" if response.type == "VOTE_RESPONSE" else "pre-candidate"
         if response.vote_granted and self.role == expected_role:
             self.count_vote(link.server)
