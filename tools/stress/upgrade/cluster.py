@@ -132,8 +132,10 @@ class Cluster(Processes):
         """After `finish`, check the messages to ordinary actors since `restart_all`, and describe them."""
         return messages.audit(self._nodes.folder, NODES, self._upgraded_at)
 
-    def describe_forwarding(self) -> str:
-        """Describe the outcomes of all calls with `forward=True`, and how many commands were replayed."""
+    def audit_forwarding(self) -> str:
+        """After `finish`, check that a rollback replayed forwarded commands, and describe all such calls."""
+        if self._outcomes and not self._replayed["old"]:
+            raise CheckError("no forwarded command committed just before a rollback, so none was replayed")
         counts = Counter(self._outcomes.values())
         return (
             f"of {counts.total():,} calls with forward=True, {counts['committed']:,} committed, and "

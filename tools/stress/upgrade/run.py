@@ -110,7 +110,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
         await cluster.finish()
         print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
         print(cluster.audit_messages())
-        print(cluster.describe_forwarding())
+        print(cluster.audit_forwarding())
         for version in trees:
             print(f"restore the archive with the {version} version", flush=True)
             await cluster.restore_archive(version)
