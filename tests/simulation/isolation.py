@@ -19,12 +19,18 @@ from tests.support import ROOT
 VIOLATIONS_SHOWN_MAX: Final = 20
 
 PRINT_VIOLATIONS: Final = """
+import io
 import logging
+import sys
+
 from {package}.run import run_seed
 
-logging.getLogger("casty").addHandler(logging.NullHandler())  # the check decides which warnings are expected
-for violation in run_seed({seed}):
-    print(violation)
+log = io.StringIO()  # a run may log warnings and still pass, so show them only with a violation
+logging.getLogger("casty").addHandler(logging.StreamHandler(log))
+violations = run_seed({seed})
+if violations:
+    print(*violations, sep="\\n")
+    print(log.getvalue(), file=sys.stderr)
 """
 
 
@@ -36,9 +42,10 @@ def check_seed(package: str, seed: int) -> None:
     program = PRINT_VIOLATIONS.format(package=package, seed=seed)
     command = [sys.executable, "-X", "utf8", "-W", "error", "-c", program]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, encoding="utf-8", check=False)
+    print(result.stderr, file=sys.stderr)  # pytest shows this if the test fails
     violations = result.stdout.splitlines()
     if violations:
         shown = "\n".join(violations[:VIOLATIONS_SHOWN_MAX])
         pytest.fail(f"seed {seed} has {len(violations)} violations:\n{shown}", pytrace=False)
     if result.returncode != 0 or result.stderr:
-        pytest.fail(f"seed {seed} exited with status {result.returncode}:\n{result.stderr}", pytrace=False)
+        pytest.fail(f"seed {seed} wrote to stderr, or failed (exit status {result.returncode})", pytrace=False)
