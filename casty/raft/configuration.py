@@ -110,7 +110,7 @@ def configurations_in(
 
 
 def sorted_members(servers: Iterable[ServerId]) -> Members:
-    """Return the servers as a member list, sorted bytewise by node id (spec FORM-6)."""
+    """Return the servers as a member list, sorted bytewise by node id (spec PAYLOAD-3)."""
     return tuple(sorted(servers, key=lambda server: (server.node_id.encode(), server.store_id)))
 
 

@@ -185,7 +185,7 @@ def _flush_to(state: State, progress: Progress, *, announces: bool) -> None:
     if progress.mode is Mode.SNAPSHOT:
         send_chunk(state, progress)
         if progress.is_heartbeat_due:
-            # Use previous index 0, because the follower's log ends before ours begins.
+            # Use previous index 0, which matches every log. The entries that the follower needs are compacted.
             _send(state, progress, Index(0), ())
         return
     end = progress.sent if progress.is_leaving else log.last_index

@@ -1,8 +1,8 @@
 """The Raft RPC messages, named as in the paper (Figures 2 and 13).
 
-Every message carries its sender's current term; the connection identifies the sender. A process never
-reuses a sequence number (`seq`). A response echoes the request's `seq` and term, so it matches exactly one
-request.
+Every message carries its sender's current term, except an early acknowledgment, which carries the last durable
+one (spec APPEND-8). The connection identifies the sender. A process never reuses a sequence number (`seq`).
+A response echoes the request's `seq` and term, so it matches exactly one request.
 """
 
 from __future__ import annotations

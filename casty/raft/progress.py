@@ -17,7 +17,7 @@ from casty.raft.events import LoadChunk
 from casty.raft.types import Entry, Index, Millis, ServerId, Snapshot
 
 INFLIGHT_REMEMBERED = 256
-"""Maximum number of unanswered requests tracked per follower. Responses to others are ignored."""
+"""Maximum number of unanswered requests tracked per follower. Responses to others acknowledge no entries."""
 
 
 class Mode(Enum):
@@ -75,7 +75,7 @@ class InflightWindow(dict[int, InflightRequest]):
             self.remove(seq)
 
     def clear(self) -> None:
-        """Drop all requests, so that their responses are ignored."""
+        """Drop all requests, so that their responses acknowledge no entries."""
         super().clear()
         self.size = 0
 
@@ -186,7 +186,7 @@ class Progress:
         self.probe(Index(self.match + 1) if self.match else self.next)
 
     def probe(self, next_index: Index) -> None:
-        """Restart probing at `next_index`, and ignore responses to earlier requests."""
+        """Restart probing at `next_index`, and stop tracking earlier requests."""
         self.mode = Mode.PROBE
         self.next = next_index
         self.loaded = ()
