@@ -247,7 +247,10 @@ def _record_progress(state: State, leadership: Leadership, change: Change, serve
 
 
 def _start_round_if_needed(state: State, leadership: Leadership, change: Change, server: ServerId) -> None:
-    """Start a server's first catch-up round, or another one if the last took an election timeout or more."""
+    """Start a server's first catch-up round, or its next one (thesis §4.2.1).
+
+    The next one starts if the last is finished, and began at least an election timeout ago.
+    """
     progress = leadership.progress.get(server)
     if progress is None:
         return
