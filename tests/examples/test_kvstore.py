@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import re
 import shutil
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -146,26 +146,33 @@ HARMFUL_EDITS = {
 }
 
 
-def use_edited_store(edit: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def use_edited_store(edit: tuple[str, str], directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = edit
     source = (EXAMPLES / "kvstore.py").read_text(encoding="utf-8")
     assert source.count(old) == 1
-    module = ModuleType("kvstore")
-    exec(compile(source.replace(old, new), "kvstore.py", "exec", dont_inherit=True), vars(module))
+    file = directory / "kvstore.py"
+    file.write_text(source.replace(old, new), encoding="utf-8")
+
+    # If the module had no loader, Python 3.15 would warn when Casty logs a traceback of the edited callback.
+    spec = importlib.util.spec_from_file_location("kvstore", file)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
     monkeypatch.setattr(kvstore_replay, "Store", module.Store)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", HARMLESS_EDITS)
 def test_the_replay_test_passes(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    use_edited_store(HARMLESS_EDITS[name], monkeypatch)
+    use_edited_store(HARMLESS_EDITS[name], tmp_path, monkeypatch)
     kvstore_replay.test_the_released_log_gives_the_same_state(tmp_path)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", HARMFUL_EDITS)
 def test_the_replay_test_fails(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    use_edited_store(HARMFUL_EDITS[name], monkeypatch)
+    use_edited_store(HARMFUL_EDITS[name], tmp_path, monkeypatch)
     with pytest.raises(AssertionError):
         kvstore_replay.test_the_released_log_gives_the_same_state(tmp_path)
 
