@@ -156,6 +156,20 @@ def test_overwritten_command_has_definitely_failed_only_once_its_replacement_is_
     assert broken(lambda: check_answer(server, ask, {"ok": False, "definite": True, "index": 0})) == rule
 
 
+@pytest.mark.parametrize(("index", "term", "is_suspected"), [(3, 2, True), (3, 1, False), (1, 2, False)])
+def test_unknown_entry_from_a_term_that_the_node_led_may_be_a_duplicate_request(
+    index: int, term: int, is_suspected: bool
+) -> None:
+    """[KV-4] If a leader crashes before it sends a duplicate, only its next vote request reveals the entry."""
+    server = replace(follower(1), is_basic=True, votes={N1, N2, N3})
+    server.on_elected()
+    server.restart("PERSIST-1")
+    request = message("vote", "n1", term=3, last_log_index=index, last_log_term=term)
+    with pytest.raises(Violation) as raised:
+        server.check_candidacy(request)
+    assert ("KV-4" in raised.value.alternatives) == is_suspected
+
+
 @pytest.mark.parametrize(("offset", "wanted", "rule"), [(0, 1, ""), (0, 2, ""), (1, 2, ""), (1, 0, "SNAP-2")])
 def test_snapshot_receiver_may_restart_a_transfer_only_at_offset_zero(
     offset: int, wanted: int, rule: str
