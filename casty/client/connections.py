@@ -36,7 +36,7 @@ from casty.network.handshake import (
     PERMANENT_REFUSALS,
     check_certificate,
     check_hello,
-    cluster_mismatch,
+    client_cluster_mismatch,
     shown_error,
 )
 from casty.network.routes import address_of, listed_address
@@ -429,7 +429,7 @@ class Connections:
         seed = target.address if target.address in self._seeds else None
         has_leader = self.leader is not None and _is_usable(self._connected[self.leader])
         if not self.binding.meet(hello, seed, is_dialed=True, has_leader=has_leader):
-            raise cluster_mismatch(hello.node_id, hello.cluster_id, before, "CLIENT-1") or AssertionError
+            raise client_cluster_mismatch(hello.node_id, hello.cluster_id, before) or AssertionError
         if before is not None and hello.cluster_id is not None and before != hello.cluster_id:
             text = (
                 "this client switched to cluster %s at %s, which replaces %s; "

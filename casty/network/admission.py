@@ -171,6 +171,8 @@ class AdmissionControl:
                 f"the limit of {most:,} client connections is reached, and this client holds the most "
                 "connections"
             )
+            if most < CONNECTIONS_MAX:
+                text += "; to allow more, raise this node's limit on open files (ulimit -n)"
             self._close(idlest, "connections", text)
         self.clients.add(connection, identity)
         connection.quota = self._new_quota(

@@ -152,13 +152,21 @@ def check_scope(connection: Connection, hello: Hello) -> None:
 
 
 def cluster_mismatch(
-    node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str
+    node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str, advice: str = ""
 ) -> ProtocolError | None:
-    """Return an error if both cluster ids are known and differ, otherwise None."""
+    """Return an error that ends with `advice` if both cluster ids are known and differ, otherwise None."""
     if theirs is None or mine is None or theirs == mine:
         return None
     text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, but its peer belongs to {mine.hex()}"
-    return ProtocolError("CLUSTER_MISMATCH", rule, text)
+    return ProtocolError("CLUSTER_MISMATCH", rule, text + advice)
+
+
+def client_cluster_mismatch(
+    node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None
+) -> ProtocolError | None:
+    """Return the error with which a client refuses a node of another cluster, if any (spec CLIENT-1)."""
+    advice = "; if the cluster was recreated, as by `casty dev`, restart its clients and non-member nodes"
+    return cluster_mismatch(node_id, theirs, mine, "CLIENT-1", advice)
 
 
 class ClusterView(Protocol):

@@ -181,7 +181,8 @@ async def test_another_cluster_at_a_seed_gets_no_message(
         for name in list(cluster.systems):
             await cluster.kill(name)
         await asyncio.sleep(1)
-        with pytest.raises(casty.NotExecutedError, match=f"refuses {seeds_of(other)['n1']}.*cluster"):
+        refusal = f"refuses {seeds_of(other)['n1']}.*cluster.*restart its clients"
+        with pytest.raises(casty.NotExecutedError, match=refusal):
             await add(client)
     assert await other.run_on("n1", lambda member: member.ref("counter").ask(Get())) == 0
 

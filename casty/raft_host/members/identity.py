@@ -9,7 +9,7 @@ from casty.base.logs import logger_of
 from casty.errors import ProtocolError
 from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import Connection
-from casty.network.handshake import cluster_mismatch
+from casty.network.handshake import client_cluster_mismatch, cluster_mismatch
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
@@ -228,7 +228,7 @@ class ClusterIdentity(MeshObserver):
             self.binding.meet(hello, seed, is_dialed=is_dialed, has_leader=self.leader_id is not None)
             if self.bound_cluster_id != before:
                 self._switch_cluster(before, connection)
-        if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.bound_cluster_id, "CLIENT-1")):
+        if is_client and (error := client_cluster_mismatch(hello.node_id, theirs, self.bound_cluster_id)):
             raise error
 
     def _switch_cluster(self, before: ClusterId | None, via: Connection) -> None:
