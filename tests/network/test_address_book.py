@@ -299,7 +299,7 @@ def test_peers_and_attempts_are_bounded() -> None:
 
 def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> None:
     """PEER-2: A node is forgotten after ten minutes without a connection."""
-    known = book(ONE)
+    known = book(ONE, member=True)
     known.record_hello(A, TWO, member=True, now=0.0)
     known.record_hello(B, THREE, member=True, now=0.0)
     known.keep([server(A)])
@@ -312,6 +312,30 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
     assert B in dict(known.known())
     known.due(2001.0 + FORGET_PEER_AFTER)
     assert dict(known.known()) == {A: TWO}
+
+
+def test_a_non_member_forgets_no_member_until_it_has_found_one_again() -> None:
+    """[ACTOR-137], PEER-2: The node's seeds may be gone for good."""
+    known = book(ONE)
+    known.record_hello(A, TWO, member=True, now=0.0)
+    later = 2 * FORGET_PEER_AFTER
+    assert Dial(TWO, "actor") in known.due(later)
+    known.record_hello(B, THREE, member=True, now=later)
+    known.arrived(server(B))
+    known.due(later)
+    assert dict(known.known()) == {B: THREE}
+
+
+def test_a_node_is_being_reached_while_its_first_dial_waits_behind_others() -> None:
+    """[ACTOR-136] A new node of a large cluster cannot dial all its peers at once."""
+    known = book()
+    names = [NodeId(f"n{number}") for number in range(DIALS_MAX + 1)]
+    for port, name in enumerate(names, start=100):
+        known.learn(name, Address("host", port), 0.0)
+    first, *others = known.due(0.0)
+    assert len(others) == DIALS_MAX - 1
+    known.failed(first, 0.0)
+    assert [name for name in names if not known.is_being_reached(name)] == names[:1]
 
 
 def test_disconnected_client_is_forgotten_sooner_than_other_nodes() -> None:

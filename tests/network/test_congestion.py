@@ -18,6 +18,7 @@ from tests.cluster.harness import accepted, client, cluster, dialled, others, pa
 from tests.network.inside import mesh_of, node_of, routes_of
 from tests.raft_host.inside import raft_host_of
 from tests.remote.inside import messaging_of
+from tests.support import until_it_waits
 from tests.support.peers import Listener, congested, dialling, peer_of
 from tests.support.steady_loop import block
 
@@ -230,26 +231,26 @@ async def test_many_small_messages_wait_and_none_is_lost() -> None:
 
 
 async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection() -> None:
-    """MSG-2: The order holds even if the new sender runs before the waiting ones have been resumed."""
+    """MSG-2: The order holds even if a new sender runs right after an event that could wake the others."""
     async with (
         client(node_id="a") as a,
         Listener() as listener,
         peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address),
     ):
         ref = a.ref("x", node="peer")
-        waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
-        await until(lambda: len(messaging_of(a).reach_waiters) == 3)
+        waiting = [await until_it_waits(ref.send(number)) for number in range(3)]
         wake_senders = messaging_of(a)._wake_senders
 
         def newcomer() -> None:
             wake_senders()
-            waiting.append(asyncio.Task(ref.send(3), loop=node_of(a).loop, eager_start=True))
+            waiting.append(asyncio.Task(ref.send(len(waiting)), loop=node_of(a).loop, eager_start=True))
 
+        newcomer()  # as after a failed dial to some other node
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(type(messaging_of(a)), "_wake_senders", lambda self: newcomer())
             peer = await listener.greeted()
-            await until(lambda: len(waiting) > 3)
-        assert [(await peer.next()).payload for _ in range(4)] == list(range(4))
+            await until(lambda: len(waiting) > 4)
+        assert [(await peer.next()).payload for _ in range(5)] == list(range(5))
         await within(asyncio.gather(*waiting))
 
 

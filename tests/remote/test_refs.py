@@ -14,10 +14,12 @@ from casty import (
     ActorRef,
     ActorSystem,
     Context,
+    DistributedActorSystem,
     NodeUnreachableError,
     SerializationError,
     UnusableStorageError,
 )
+from casty.testing import Cluster
 from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
 from tests.cluster.harness import client, free_port, meshed, node, pair, until, within
@@ -100,15 +102,62 @@ class Answering(Actor[ActorRef[Any]]):
 
 
 async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> None:
-    """An actor can message a caller whose node has only just connected and has not been dialed back yet."""
+    """[ACTOR-136] A new node can name an actor on its seed, and be answered before the seed has dialed back.
+
+    After a restart at the same address, the seed's earlier attempts to dial that node have failed.
+    """
+    port = free_port()
     async with client(node_id="a") as a:
         await a.spawn(Answering, name="answering")
-        async with client(a, node_id="b") as b:
-            keeper = Keeper()
-            me = await b.spawn(lambda: keeper)
-            answering = await b.lookup("answering")
-            assert await within(answering.ask(me)) is None
-            assert keeper.kept == ["a message", "an ask"]
+
+        async def run_caller() -> None:
+            async with client(a, node_id="b", port=port) as b:
+                keeper = Keeper()
+                me = await b.spawn(lambda: keeper)
+                assert await b.ref("answering", node="a").ask(me) is None
+                assert keeper.kept == ["a message", "an ask"]
+
+        for _ in range(3):
+            await run_caller()
+            await asyncio.sleep(1)
+
+
+async def test_an_ask_waits_for_its_own_node_to_finish_starting() -> None:
+    """[ACTOR-136] An actor that was spawned before the start can run while the node opens its storage."""
+    async with client(node_id="a") as a:
+        await a.spawn(Echo, name="echo")
+        b = client(a, node_id="b")
+        echo = b.ref("echo", node="a")
+        with pytest.raises(NodeUnreachableError, match="this node has not started yet"):
+            await echo.ask("too early")
+        asking = asyncio.create_task(echo.ask("hello"))
+        async with b:
+            assert await asking == "hello"
+
+
+async def test_a_send_to_a_stopped_or_unknown_node_is_a_dead_letter_at_once() -> None:
+    """[ACTOR-136]"""
+    loop = asyncio.get_running_loop()
+    async with client(node_id="seed") as seed, client(seed, node_id="a") as a:
+        async with client(seed, node_id="stopped") as stopped:
+            await meshed(a, stopped)
+        await asyncio.sleep(0.01)
+        began_at = loop.time()
+        for node_id in ("stopped", "unknown"):
+            await a.ref("anyone", node=node_id).send("hello")
+        assert loop.time() == began_at
+        assert a.dead_letter_count == 2
+
+
+async def test_a_frozen_member_does_not_delay_a_new_nodes_calls_to_other_members(cluster: Cluster) -> None:
+    """[ACTOR-136] The new node's first attempt to dial the frozen seed takes seconds."""
+
+    async def ask_first_member(system: DistributedActorSystem) -> object:
+        return await system.ref("echo", node="n1").ask("hello", timeout=0.1)
+
+    await cluster.start(3, lambda system: system.spawn(Echo, name="echo"))
+    cluster.pause("n3")
+    assert await cluster.run_on(await cluster.add_node(), ask_first_member) == "hello"
 
 
 async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialed(
