@@ -26,6 +26,7 @@ REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
 DEPLOYS: Final = Path(__file__).with_name("deploys.toml")
 GRACEFUL_STOPS: Final = Path(__file__).with_name("graceful_stops.toml")
 BUSY_NODES: Final = Path(__file__).with_name("busy_nodes.toml")
+CONNECTIONS: Final = Path(__file__).with_name("connections.toml")
 FORWARDING: Final = Path(__file__).with_name("forwarding.toml")
 LIBRARY_TABLES: Final = (
     SUITE,
@@ -36,6 +37,7 @@ LIBRARY_TABLES: Final = (
     DEPLOYS,
     GRACEFUL_STOPS,
     BUSY_NODES,
+    CONNECTIONS,
     FORWARDING,
 )
 """The tables whose mutants edit the library, rather than the tutorial's node."""

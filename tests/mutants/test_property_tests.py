@@ -1,4 +1,4 @@
-"""Tests that the property tests of graceful stops and of busy nodes kill each mutant in their tables."""
+"""Tests that the property tests of graceful stops, busy nodes and connections kill their mutants."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Final
 
 import pytest
 
-from tests.mutants.table import BUSY_NODES, GRACEFUL_STOPS, Mutant, load
+from tests.mutants.table import BUSY_NODES, CONNECTIONS, GRACEFUL_STOPS, Mutant, load
 from tests.support import ROOT
 
 PRINT_FIRST_VIOLATION: Final = """
 from tests.simulation.{package}.run import run_seed
 
-for seed in range({seeds_max}):
+for seed in {seeds}:
     violations = run_seed(seed)
     if violations:
         print("seed", seed, violations[0])
@@ -25,7 +25,7 @@ for seed in range({seeds_max}):
 
 MUTANTS: Final = [
     pytest.param(table.stem, seeds_max, mutant, id=mutant.name)
-    for table, seeds_max in ((GRACEFUL_STOPS, 40), (BUSY_NODES, 200))
+    for table, seeds_max in ((GRACEFUL_STOPS, 40), (BUSY_NODES, 200), (CONNECTIONS, 200))
     for mutant in load(table)
 ]
 
@@ -36,8 +36,10 @@ def test_property_test_detects_the_injected_bug(
     package: str, seeds_max: int, mutant: Mutant, tmp_path: Path
 ) -> None:
     mutant.write_to(tmp_path)
+    recorded = [] if mutant.seeds is None else [mutant.seeds - 1]
+    seeds = [*recorded, *range(seeds_max)]
     search = subprocess.run(
-        [sys.executable, "-c", PRINT_FIRST_VIOLATION.format(package=package, seeds_max=seeds_max)],
+        [sys.executable, "-c", PRINT_FIRST_VIOLATION.format(package=package, seeds=seeds)],
         cwd=tmp_path,  # Python searches this directory first, so it imports the mutated library
         env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True,

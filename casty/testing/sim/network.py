@@ -90,6 +90,9 @@ class Network:
         """Add a firewall rule that refuses or silently drops new connections from `source` to `target`."""
         self._walls[source, target] = refuses
 
+    def remove_walls(self) -> None:
+        self._walls.clear()
+
     def refuses(self, source: str, target: str) -> bool | None:
         """Return how the firewall treats new connections from `source` to `target`.
 
