@@ -21,7 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from tests.simulation.graceful_stops.history import Call, History
-from tests.simulation.graceful_stops.plan import NON_MEMBERS
+from tests.simulation.graceful_stops.plan import NODES, NON_MEMBERS
 
 EXPECTED_ERRORS: Final = (
     ActorNotFoundError,
@@ -46,6 +46,8 @@ def find_violations(history: History) -> list[str]:
     checks = (
         check_losses_are_reported,
         check_messages_arrive,
+        check_asks_succeed,
+        check_cluster_calls_succeed,
         check_replies_arrive,
         check_quiet_stops_warn_of_nothing,
         check_jobs,
@@ -95,19 +97,58 @@ def check_messages_arrive(history: History) -> Iterator[str]:
             continue
         if history.stops_between(call.receiver, call.began_at, call.returned_at):
             continue
-        if call.dead_letter is not None and _is_reconnecting(history, call):
+        if call.dead_letter is not None and _may_not_know_of_restart(history, call):
             continue
         yield f"a message did not arrive: {call}"
 
 
-def _is_reconnecting(history: History, call: Call) -> bool:
-    """Return whether the sender or the receiver of a call had only just restarted."""
-    since = call.began_at - RECONNECT_SECONDS
-    stops = [
-        *history.stops_between(call.sender, since, call.began_at),
-        *history.stops_between(call.receiver, since, call.began_at),
-    ]
-    return any(stop.restarted_at <= call.began_at for stop in stops)
+def _may_not_know_of_restart(history: History, call: Call) -> bool:
+    """Return whether the receiver of a call had just restarted, and its sender had not heard from it since.
+
+    A restart of the sender alone excuses nothing (ACTOR-136).
+    """
+    stops = history.stops_between(call.receiver, call.began_at - RECONNECT_SECONDS, call.began_at)
+    if not stops:
+        return False
+    for other in history.calls:
+        is_opposite = (other.sender, other.receiver) == (call.receiver, call.sender)
+        is_from_new_run = other.began_at >= stops[-1].restarted_at
+        if is_opposite and is_from_new_run and other.handled_at <= call.began_at:
+            return False
+    return True
+
+
+def check_asks_succeed(history: History) -> Iterator[str]:
+    """An ask to an ordinary actor fails only if either end was stopping, or if the actor's mailbox was full."""
+    for call in history.calls:
+        if call.traffic.verb != "ask" or not call.traffic.is_for_ordinary_actor:
+            continue
+        if call.error is None or isinstance(call.error, MailboxFullError):
+            continue
+        if history.stops_between(call.sender, call.began_at, call.returned_at):
+            continue
+        if history.stops_between(call.receiver, call.began_at, call.returned_at):
+            continue
+        if isinstance(call.error, NotSentError) and _may_not_know_of_restart(history, call):
+            continue
+        yield f"no stop explains the failure of {call}"
+
+
+def check_cluster_calls_succeed(history: History) -> Iterator[str]:
+    """A call to a distributed actor, a replicated actor or the log survives the stop of any one other node.
+
+    Two stops can leave the cluster without a quorum, or without a host for the distributed actors.
+    """
+    for call in history.calls:
+        if call.traffic.is_for_ordinary_actor or (call.error is None and call.dead_letter is None):
+            continue
+        # A send is retried after it has returned, so its dead letter can come much later.
+        ended_at = call.returned_at if call.dead_letter is None else call.dead_letter_at
+        if history.stops_between(call.sender, call.began_at, ended_at):
+            continue
+        stopped = [node for node in NODES if history.stops_between(node, call.began_at, ended_at)]
+        if len(stopped) < 2:
+            yield f"no stop explains the failure of {call}"
 
 
 def check_replies_arrive(history: History) -> Iterator[str]:

@@ -38,12 +38,14 @@ class Call:
     returned_at: float = math.inf
     error: Exception | None = None
     dead_letter: DeadLetter | None = None
+    dead_letter_at: float = math.inf
     was_refused_by_receiver: bool = False
     """Whether the message reached the receiver's node, and became a dead letter there."""
     was_rejected_by_log: bool = False
     """Whether `append_command` returned False."""
     handled: list[int] = field(default_factory=list[int])
     """Each time that the message was handled, as a position among all the messages handled in the run."""
+    handled_at: float = math.inf
     replied_at: float | None = None
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     """The event loop of the sender's process."""
@@ -120,12 +122,15 @@ class History(logging.Handler):
         self.log.append(line)
 
     def record_handled(self, number: int) -> None:
-        self.calls[number].handled.append(next(self._positions))
+        call = self.calls[number]
+        call.handled.append(next(self._positions))
+        call.handled_at = self.now
 
     def record_dead_letter(self, letter: DeadLetter) -> None:
         assert isinstance(letter.message, Message)
         call = self.calls[letter.message.number]
         call.dead_letter = letter
+        call.dead_letter_at = self.now
         is_on_sender = call.loop is asyncio.get_running_loop()
         call.was_refused_by_receiver = not is_on_sender or call.receiver == call.sender
 
