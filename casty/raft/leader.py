@@ -262,6 +262,11 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
         _back_up(state, progress, request, response)
         return
     progress.contact = state.now
+    if response.term < state.term:
+        # This early response (spec APPEND-8) shows only that the follower is alive. It has not synced this
+        # term, so after a crash it could rightly let an older leader overwrite the entries. If they counted as
+        # acknowledged, this leader would then accuse it of having lost data.
+        return
     if progress.mode is Mode.PROBE:
         progress.replicate(response.seq, request)
     if response.match_index >= request.last:
@@ -296,8 +301,8 @@ def _is_conflict(response: AppendEntriesResponse, prev: Index) -> bool:
 def _report_lost_data(state: State, progress: Progress) -> None:
     """Report a follower that no longer has an entry it acknowledged (spec LEADER-10).
 
-    Delayed messages cannot explain this: the entry was on the follower's disk, and only this leader changes
-    that log during this term. The follower must be running on a stale copy of its data.
+    Delayed messages cannot explain this: the entry and this term were both on the follower's disk, so no
+    older leader can have changed that log since. The follower must be running on a stale copy of its data.
     """
     progress.mark_data_lost()
     state.out.stale_members.append(

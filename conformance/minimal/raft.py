@@ -382,6 +382,10 @@ class Raft:
         if sent is None or response.match_index > sent.end:  # LEADER-6
             return
         follower.answered = monotonic()
+        # A follower may answer before it has synced this term (APPEND-8). After a crash, it could then let an
+        # older leader overwrite the entries, and we would wrongly ban it for losing them (LEADER-10).
+        if response.term < self.disk.term:
+            return
         if response.success:
             self.on_entries_accepted(link, follower, sent, response.match_index)
         else:

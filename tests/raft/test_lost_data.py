@@ -9,7 +9,7 @@ from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.types import Index, Term
 from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, leader, steady
-from tests.raft.shorthand import N2, N3, no, server, snapshot, yes
+from tests.raft.shorthand import N2, N3, no, server, snapshot, success, yes
 
 SHORT = (1, None)
 """The conflict hint that a follower with an empty log sends."""
@@ -51,6 +51,18 @@ def test_restarted_follower_is_probed_at_its_acknowledged_index() -> None:
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
     assert extent(reconnect(n1)) == (3, 2)
+
+
+def test_an_early_response_with_an_older_term_is_no_acknowledgment() -> None:
+    """[LEADER-10] [APPEND-8] A follower that crashes before it has synced the leader's term may rightly let an
+    older leader overwrite its entries.
+    """
+    n1 = leader(1, 1)
+    (request,) = n1.appends(N2)
+    n1.receives(N2, success(2, 2, seq=request.seq)._replace(term=Term(1)))
+    probe = reconnect(n1)
+    n1.receives(N2, no(probe, hint=SHORT))
+    assert n1.lost_data == []
 
 
 def test_acknowledgments_are_remembered_across_several_restarts() -> None:
