@@ -16,7 +16,7 @@ import pytest
 import casty
 import kvstore
 import kvstore_replay
-from casty import CommitUncertainError, NotExecutedError
+from casty import CommitUncertainError, NotExecutedError, SystemStoppedError
 from casty.types import LogPosition
 from kvstore import WINDOW_ENTRIES, Store
 from tests.cluster.harness import free_port
@@ -112,6 +112,7 @@ RESTORED = CommitUncertainError("this member restored a snapshot").with_effect("
         ([("lost", REFUSED), ("lost", UNCERTAIN), ("committed", None)], "ok", "new"),
         ([("delayed", UNCERTAIN), ("committed", None)], "ok", "new"),
         ([("committed", RESTORED)], "ok", "new"),
+        ([("delayed", UNCERTAIN), ("lost", SystemStoppedError("nothing was done"))], "unknown", "old"),
         ([("delayed", UNCERTAIN), ("committed after the window", None)], "unknown", "new"),
         ([("delayed", UNCERTAIN)] + [("lost", REFUSED)] * (kvstore.MAX_ATTEMPTS - 1), "unknown", "old"),
     ],

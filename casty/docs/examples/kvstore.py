@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
-from casty import CastyError, CommitUncertainError, DistributedActorSystem, NotExecutedError
+from casty import CastyError, CommitUncertainError, DistributedActorSystem, NotExecutedError, SystemStoppedError
 from casty.types import LogPosition
 
 HOST = "127.0.0.1"
@@ -88,6 +88,8 @@ async def write(system: DistributedActorSystem, store: Store, **fields: str) -> 
             if command_id in store.results:
                 break  # The command was applied after all, or its result arrived in a snapshot.
             await asyncio.sleep(0.1)
+        except SystemStoppedError:
+            break  # This error says that nothing was done, but an earlier attempt may have been committed.
     if command_id not in store.results:
         return "unknown: the write may or may not take effect; check that a majority of the members is running"
     _, result = store.results[command_id]
