@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 from casty.base import _protocol as p
@@ -25,11 +26,13 @@ from casty.errors import (
     CommitUncertainError,
     Effect,
     NotExecutedError,
+    OverloadedError,
     ProtocolError,
     SerializationError,
 )
 from casty.raft.events import Reader
 from casty.raft.types import Index
+from casty.raft_host.apply.callback_applier import WAIT_SHARE
 from casty.raft_host.calls.forwarded_commands import Command, ForwardedCommands, Outcome
 from casty.raft_host.calls.leader_route import LeaderRoute
 from casty.raft_host.calls.log_service import ERRORS, LOG_SERVICE, checked
@@ -50,6 +53,7 @@ class ForwardedCall:
     """A call of `append_command(forward=True)` that has not returned yet."""
 
     data: bytes
+    began_at: float
     deadline: float | None
     committed: asyncio.Future[Index]
     """Completes with the command's index when the leader reports the commit."""
@@ -57,6 +61,13 @@ class ForwardedCall:
     """Whether the command is in the log. It is "maybe" while a request with the command is in flight."""
     index: int = 0
     apply_error: ApplyError | None = None
+
+    def has_waited_too_long(self, now: float, backlog_since: float) -> bool:
+        """Return whether this call has spent most of its timeout in a backlog that began at the given time."""
+        if self.deadline is None:
+            return False
+        waited = now - max(self.began_at, backlog_since)
+        return waited > WAIT_SHARE * (self.deadline - self.began_at)
 
 
 class Forwarder:
@@ -89,8 +100,9 @@ class Forwarder:
         data = self._host.proposals.encode(command)
         self._host.proposals.check_overload(seconds, len(self._uncommitted) + len(self._unapplied))
 
-        deadline = None if seconds is None else node.loop.time() + seconds
-        call = ForwardedCall(data, deadline, node.loop.create_future())
+        now = node.loop.time()
+        deadline = None if seconds is None else now + seconds
+        call = ForwardedCall(data, now, deadline, node.loop.create_future())
         self._enqueue(call)
         try:
             index = await self._wait(call.committed, deadline)
@@ -151,32 +163,59 @@ class Forwarder:
 
     async def _send_batches(self) -> None:
         """Send one request after another, until no call is waiting for the leader."""
+        backlog_since = inf
         try:
-            while batch := self._next_batch():
+            while True:
+                batch, is_full = self._take_batch(backlog_since)
+                if not batch:
+                    return
                 early_errors: dict[int, ApplyError] = {}
                 self._early_errors = early_errors
                 self._serial += 1
                 outcomes = await self._send(self._serial, batch)
                 self._early_errors = None
                 self._record_outcomes(batch, outcomes, early_errors)
+                # A backlog is a series of full requests that commit. It begins only with the first answer,
+                # because that request may have waited for a leader, which is no sign of overload.
+                if is_full and any(isinstance(outcome, int) for outcome in outcomes):
+                    backlog_since = min(backlog_since, self._node.loop.time())
+                else:
+                    backlog_since = inf
                 if None in outcomes:
                     with suppress(CastyError):  # this node has stopped, and `abort` has failed the calls
                         await self._route.pause()
         finally:
             self._is_sending = False
 
-    def _next_batch(self) -> list[ForwardedCall]:
-        """Return the oldest waiting calls that fit in one request. A large command travels alone."""
+    def _take_batch(self, backlog_since: float) -> tuple[list[ForwardedCall], bool]:
+        """Choose the calls for the next request, and refuse those on the way that have waited too long.
+
+        Return the oldest calls that fit, and whether others must keep waiting. A large command travels alone.
+        """
         batch: list[ForwardedCall] = []
         free_bytes = self._node.options.raft.batch_bytes_max
+        now = self._node.loop.time()
         for call in self._uncommitted:
             if call.committed.done():
                 continue
+            if call.has_waited_too_long(now, backlog_since):
+                # If it were sent, the command would commit just after its caller's timeout. Under a lasting
+                # overload, the outcome of every call would then be unknown.
+                self._refuse(call)
+                continue
             free_bytes -= len(call.data) + ITEM_BYTES
             if len(batch) == p.FORWARDED_COMMANDS_MAX or (batch and free_bytes < 0):
-                break
+                return batch, True
             batch.append(call)
-        return batch
+        return batch, False
+
+    def _refuse(self, call: ForwardedCall) -> None:
+        self._node.refused["overloaded"] += 1
+        text = (
+            "the command has spent most of its timeout behind others that this member is forwarding to the "
+            "leader; nothing was appended; retry with backoff, or make fewer calls at a time"
+        )
+        fail(call.committed, OverloadedError(text))
 
     async def _send(self, serial: int, batch: list[ForwardedCall]) -> list[Outcome]:
         """Send the commands to the leader once, and return the outcome of each."""

@@ -19,11 +19,13 @@ from casty import (
     DistributedActorSystem,
     MessageTooLargeError,
     NotExecutedError,
+    OverloadedError,
     ReentrancyError,
 )
 from casty.base import _protocol as p
 from casty.raft_host.calls.read_barriers import LogService
 from casty.testing import Cluster
+from casty.testing.sim.network import Quality
 from tests.cluster.harness import cluster as shared_loop_cluster
 from tests.cluster.harness import leader_of, node, others
 from tests.raft_host.inside import core_of
@@ -325,3 +327,33 @@ async def test_the_leader_appends_only_commands_that_it_can_decode() -> None:
         assert [refusal["code"] for refusal in refusals] == ["invalid"] * len(undecodable)
         assert index == leader.system.commit_index
         await leader.expect_applied(7)
+
+
+@pytest.mark.extended
+async def test_an_overloaded_member_refuses_the_excess_and_commits_the_rest(cluster: Cluster) -> None:
+    """[ACTOR-36] With a round trip of 200 ms, a member can forward only 320 of these 400 commands a second."""
+    logs = Logs(cluster)
+    await logs.start()
+    cluster.computers.network.quality = Quality(latency=(0.1, 0.1), window=4 << 20)
+    bursts: list[asyncio.Task[list[Any]]] = []
+    for first in range(0, 8000, 40):
+        bursts.append(logs.forward(*range(first, first + 40), timeout=3))
+        await asyncio.sleep(0.1)
+    outcomes = [outcome for burst in bursts for outcome in await burst]
+    committed = [number for number, outcome in enumerate(outcomes) if outcome is True]
+    assert {type(outcome) for outcome in outcomes} == {bool, OverloadedError}
+    assert len(committed) > 6000
+    assert logs.applied["n2"] == committed
+
+
+@pytest.mark.extended
+async def test_waiting_for_a_leader_does_not_count_as_overload(cluster: Cluster) -> None:
+    """[ACTOR-36] The calls fill several requests, and have spent most of their timeout in a partition."""
+    logs = Logs(cluster)
+    await logs.start()
+    cluster.partition(["n2"], ["n1", "n3"])
+    await asyncio.sleep(8)
+    burst = logs.forward(*range(500), timeout=30)
+    await asyncio.sleep(23)
+    cluster.heal()
+    assert await burst == [True] * 500
