@@ -115,6 +115,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
             "dict['a']: cannot send a value of type tests.serialization.test_unsendable.Table: "
             "it would arrive as a plain dict, so send that",
         ),
+        ([Box], "list[0]: cannot send a value of type type: the value is a class; send an instance of it"),
         ({(1, range(3)): 2}, "dict[key tuple][1]: cannot send a value of type range"),
         ({5: [len]}, "dict[5][0]: cannot send a value of type builtin_function_or_method"),
         ([Held.BAD], "list[0].value: cannot send a value of type object"),
