@@ -56,6 +56,8 @@ class Probe:
             return NodeHealth(False, False, f"Raft has stopped on this node: {node.failure.error}")
         if self.is_shutting_down:
             return NodeHealth(not node.is_ending, False, "it is shutting down")
+        if self._host.is_applier_cancelled:
+            return NodeHealth(False, False, "the task that runs the apply callback was canceled")
         if not node.start_finished.is_set():
             return NodeHealth(True, False, "it has not started yet")
         if not self._commits and running_loop() is node.loop:

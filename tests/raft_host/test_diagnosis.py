@@ -233,3 +233,9 @@ async def test_a_node_that_dials_itself_reports_no_refusal() -> None:
         with pytest.raises(TimeoutError, match="1 of 3 members") as caught:
             await a.wait_ready(3)
     assert "refuses" not in str(caught.value)
+
+
+async def test_an_election_timeout_in_milliseconds_is_questioned(caplog: pytest.LogCaptureFixture) -> None:
+    async with node(election_timeout=300):
+        assert "election_timeout is 300 seconds" in caplog.text
+        assert "for 300 ms, pass 0.3" in caplog.text

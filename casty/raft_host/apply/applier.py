@@ -132,6 +132,11 @@ class Applier:
         return not self._backlog.items
 
     @property
+    def is_node_stopping(self) -> bool:
+        """Whether the node's graceful shutdown has begun."""
+        return self._callback.is_node_stopping
+
+    @property
     def missing(self) -> str | None:
         """A message saying which callback must be registered before applying can continue, or None."""
         return self._callback.missing
