@@ -25,6 +25,7 @@ from casty.base import native
 from casty.base.arguments import shown_value
 from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
+from casty.errors import ActorFailedError
 
 CHECKS = "casty_checks"
 """Name of the `python -X` option that enables `Platform.checks_states`."""
@@ -40,6 +41,9 @@ class FailureObserver(Protocol):
 
     def actor_failed(self, address: str, error: BaseException) -> None:
         """Called when a non-replicated actor raises an exception and no caller is waiting for a reply."""
+
+    def ask_failed(self, error: ActorFailedError) -> None:
+        """Called with the error for the caller of a non-replicated actor. The error's cause is never sent."""
 
     def transaction_raised(self, address: str, summary: str, error: BaseException) -> None:
         """Called when a replicated actor raises an exception, which a caller may still receive."""

@@ -1,4 +1,4 @@
-"""The hooks that an actor class may define, and how `on_error` and `on_stop` are called."""
+"""The hooks that an actor class may define, how they are called, and what their exceptions mean."""
 
 from __future__ import annotations
 
@@ -8,7 +8,20 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from casty.actor import Actor, Context
-from casty.base.exceptions import EXIT_EXCEPTIONS, for_actor, is_cancelled, line_of, safe_exception, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_actor, is_cancelled, leaves_of, line_of, safe_exception
+from casty.errors import (
+    ActorFailedError,
+    ActorUnavailableError,
+    ApplicationError,
+    ApplyError,
+    AskTimeoutError,
+    ChangeRefusedError,
+    CommitUncertainError,
+    NotExecutedError,
+    ProtocolError,
+    ResultLostError,
+    WaitTimeoutError,
+)
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "receive": ("msg", "ctx"),
@@ -19,6 +32,37 @@ HOOKS: dict[str, tuple[str, ...]] = {
     "on_terminated": ("event",),
 }
 """The hooks that an actor class may define, with their parameters."""
+
+FAILED_CALL_ERRORS = (
+    ActorFailedError,
+    ActorUnavailableError,
+    ApplyError,
+    AskTimeoutError,
+    ChangeRefusedError,
+    CommitUncertainError,
+    NotExecutedError,
+    ProtocolError,
+    ResultLostError,
+    WaitTimeoutError,
+)
+"""The errors of a call whose other side failed, was unavailable or did not answer (ACTOR-20).
+
+Casty's other errors say that the call itself was wrong, or that the caller has lost its lease or its node.
+An actor must not run on after those.
+"""
+
+
+def rejection_in(exc: BaseException) -> ApplicationError | None:
+    """Return the application error with which `exc` rejects an ask, or None if it is a failure (ACTOR-77).
+
+    Of a task group's errors, the caller gets the first, as it would from `gather`.
+    """
+    if issubclass(type(exc), ApplicationError):
+        return cast("ApplicationError", exc)
+    errors = [leaf.__cause__ if type(leaf) is ApplyError else leaf for leaf in leaves_of(exc)]
+    if all(issubclass(type(error), ApplicationError) for error in errors):
+        return cast("ApplicationError", errors[0])
+    return None
 
 
 async def call_on_error(actor: Actor[Any], exc: BaseException) -> bool:
@@ -68,7 +112,9 @@ def explain_hook_error(exc: BaseException, hook: Callable[..., object]) -> BaseE
     if not isinstance(exc, TypeError) or not was_raised_here or inspect.iscoroutinefunction(hook):
         return exc
     name = getattr(hook, "__name__", "receive")
-    better = TypeError(f"{text_of(exc)}: {line_of(hook)} is not async; write `{hook_signature(name)}`")
+    # A longer text, such as the repr of a bound method, would push the advice out of a truncated log line.
+    method = getattr(hook, "__qualname__", None) or line_of(hook)
+    better = TypeError(f"{method} is not async; write `{hook_signature(name)}`")
     better.__cause__ = exc
     return better
 

@@ -7,17 +7,34 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from casty.base.exceptions import line_of, message_of
+from casty.base.exceptions import leaves_of, line_of, message_of
 from casty.errors import (
     ActorFailedError,
     ActorUnavailableError,
-    CastyError,
+    AskTimeoutError,
+    CommitUncertainError,
+    LeaseLostError,
     NotExecutedError,
+    ProtocolError,
+    StorageError,
     SystemStoppedError,
+    WaitTimeoutError,
 )
 
 TRACEBACKS_MAX = 1024
-"""How many recent exceptions of replicated actors are kept for their tracebacks."""
+"""How many recent exceptions of actors are kept, to become the cause of an error that crossed the network."""
+
+FAULT_ERRORS = (
+    ActorUnavailableError,
+    AskTimeoutError,
+    CommitUncertainError,
+    LeaseLostError,
+    NotExecutedError,
+    ProtocolError,
+    StorageError,
+    SystemStoppedError,
+)
+"""The errors that calls in flight get whenever a test stops a node, or breaks a disk or a link."""
 
 
 @dataclass(eq=False)
@@ -85,22 +102,15 @@ def expect_failure(
         )
 
 
-def is_caused_by_fault(error: CastyError) -> bool:
-    """Return whether `error` could have been caused by a node or network failure.
-
-    Such errors indicate either that the outcome is unknown or that a retry may succeed.
-    """
-    if error.effect == "maybe":
-        return not isinstance(error, ActorFailedError)
-    return isinstance(error, NotExecutedError | ActorUnavailableError)
-
-
 class FailureMonitor:
     """The `FailureObserver` that all simulated nodes of one test share."""
 
     def __init__(self) -> None:
         self.pending: AssertionError | None = None
         """The error that `check` will raise."""
+        self.expects_faults = False
+        """Whether faults are injected at random, so that they may also explain ambiguous errors."""
+        self.has_excused_ambiguous_error = False
         self._has_failed = False
         self._exceptions: dict[tuple[str | None, str], BaseException] = {}
 
@@ -115,17 +125,42 @@ class FailureMonitor:
         if error is not None:
             raise error
 
-    def actor_failed(self, address: str, error: BaseException) -> None:
-        # Calls in flight fail whenever a test stops a node or shuts down. That is not a bug in the caller.
-        if isinstance(error, SystemStoppedError):
-            return
-        if isinstance(error, CastyError) and is_caused_by_fault(error):
-            return
+    def excuse(self, error: BaseException) -> bool:
+        """Decide whether faults explain an exception, or all exceptions in a group, and record any doubt.
+
+        Two errors are ambiguous, because a bug causes them just as well: a wait for a lease that timed out, and
+        the failure of an actor that got one of FAULT_ERRORS, as it would from a misspelled `lookup`.
+        """
+        return all(map(self._excuse_one, leaves_of(error)))
+
+    def _excuse_one(self, error: BaseException) -> bool:
+        if isinstance(error, FAULT_ERRORS):
+            return True
         self._link_cause(error)
-        self._report(address, error)
+        if not self.expects_faults:
+            return False
+        if isinstance(error, ActorFailedError) and error.effect == "maybe":
+            is_excused = error.__cause__ is not None and self.excuse(error.__cause__)
+        else:
+            is_excused = isinstance(error, WaitTimeoutError)
+        self.has_excused_ambiguous_error |= is_excused
+        return is_excused
+
+    def actor_failed(self, address: str, error: BaseException) -> None:
+        if not self.excuse(error):
+            self._report(address, error)
+
+    def ask_failed(self, error: ActorFailedError) -> None:
+        # The address is left out, because the caller of a distributed actor knows it by another one.
+        if error.__cause__ is not None:
+            self._remember(None, _summary_of(error), error.__cause__)
 
     def transaction_raised(self, address: str, summary: str, error: BaseException) -> None:
+        self._remember(address, summary, error)
+
+    def _remember(self, address: str | None, summary: str, error: BaseException) -> None:
         self._link_cause(error)
+        self._exceptions.pop((address, summary), None)  # so that a repeated exception counts as recent
         self._exceptions[address, summary] = error
         if len(self._exceptions) > TRACEBACKS_MAX:
             del self._exceptions[next(iter(self._exceptions))]
@@ -138,12 +173,12 @@ class FailureMonitor:
         self._report(address, error)
 
     def _link_cause(self, error: BaseException) -> None:
-        """Attach the exception raised inside a replicated actor as the cause of the error from `ask`."""
+        """Attach a remote or replicated actor's own exception as the cause of the error from `ask`."""
         if isinstance(error, ActorFailedError) and error.__cause__ is None:
-            summary = error.error_type
-            if error.message:
-                summary += f": {error.message}"
-            error.__cause__ = self._exceptions.get((error.actor, summary))
+            summary = _summary_of(error)
+            error.__cause__ = self._exceptions.get(
+                (error.actor, summary), self._exceptions.get((None, summary))
+            )
 
     def _report(self, address: str, error: BaseException) -> None:
         for expectation in reversed(_expectations):
@@ -158,3 +193,8 @@ class FailureMonitor:
             f"if the test intends this, use `with casty.testing.expect_failure({type(error).__name__}):`"
         )
         self.pending.__cause__ = error
+
+
+def _summary_of(error: ActorFailedError) -> str:
+    """Return the class name and text of an actor's exception, which is all that crosses the network."""
+    return f"{error.error_type}: {error.message}" if error.message else error.error_type

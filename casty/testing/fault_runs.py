@@ -7,14 +7,17 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import NamedTuple
 
+from casty.base import platform
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, SystemStoppedError
-from casty.raft.types import Index
+from casty.network.roles import MEMBER
+from casty.raft.types import Index, NodeId
 from casty.testing.cluster import Cluster, Setup
-from casty.testing.failures import is_caused_by_fault
+from casty.testing.failures import FailureMonitor
 from casty.testing.recorder import Recorder
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import FAULTS, Faults
@@ -40,6 +43,7 @@ def run_with_faults(
     seeds: Iterable[int] = range(100),
     size: int = 3,
     seconds: float = 10.0,
+    on_members: bool = False,
 ) -> None:
     """Run a workload on a simulated cluster under random faults, once per seed.
 
@@ -53,7 +57,11 @@ def run_with_faults(
     - A message never takes effect after a later query from the same node.
 
     After the faults stop, all members must converge on the same state. The state of an apply callback is
-    compared through its snapshots, ignoring the order of items.
+    compared through its snapshots, ignoring the order of items. To compare the order too, use `check`.
+
+    A fault can also make an actor fail, by failing one of its own calls, or make a wait for a lease time out.
+    A bug such as a misspelled name looks the same. So the first time that either happens, the workload is run
+    once more, without faults and without `check`, and must not fail in that way.
 
     Any exception is annotated with the failing seed and the most recent events.
 
@@ -65,6 +73,8 @@ def run_with_faults(
         seeds: The seeds to run. Pass ``seeds=[17]`` to reproduce a failure of seed 17.
         size: Number of members.
         seconds: Duration of the workload for each seed, in seconds of virtual time.
+        on_members: Call each `operation` with a random member, and `check` with every member, instead of with
+            the non-member node. They can then use `append_command` and `read_barrier`.
 
     Raises:
         AssertionError: A guarantee was violated, or the members' states differ.
@@ -83,15 +93,27 @@ def run_with_faults(
         ...     await system.ref("counter", Counter).ask(random.randint(1, 9))
         >>> run_with_faults(setup, add, seeds=[0], seconds=1)
     """
+    has_run_without_faults = False
     for seed in seeds:
-        trial = _Trial(setup, operation, check, seed, size, seconds)
-        try:
-            run(trial.run, seed=seed, timeout=seconds + FINISH_SECONDS)
-        except BaseException as error:
-            error.add_note(f"Seed {seed} failed. To repeat it, call run_with_faults(..., seeds=[{seed}]).")
-            trace = trial.cluster.computers.trace[-LINES_MAX:]
-            error.add_note("\n".join(["What happened last, in seconds of virtual time:", *trace]))
-            raise
+        trial = _Trial(setup, operation, check, seed, size, seconds, on_members, has_faults=True)
+        _run_trial(trial)
+        if trial.needs_run_without_faults and not has_run_without_faults:
+            _run_trial(_Trial(setup, operation, None, seed, size, seconds, on_members, has_faults=False))
+            has_run_without_faults = True
+
+
+def _run_trial(trial: _Trial) -> None:
+    """Run a trial in virtual time, and add to any exception what is needed to reproduce it."""
+    seed = trial.seed
+    try:
+        run(trial.run, seed=seed, timeout=trial.seconds + FINISH_SECONDS)
+    except BaseException as error:
+        if not trial.has_faults:
+            error.add_note("This happened in an additional run without faults, so no fault explains it.")
+        error.add_note(f"Seed {seed} failed. To repeat it, call run_with_faults(..., seeds=[{seed}]).")
+        trace = trial.cluster.computers.trace[-LINES_MAX:]
+        error.add_note("\n".join(["What happened last, in seconds of virtual time:", *trace]))
+        raise
 
 
 @dataclass
@@ -104,6 +126,9 @@ class _Trial:
     seed: int
     size: int
     seconds: float
+    on_members: bool
+    has_faults: bool
+    needs_run_without_faults: bool = False
     cluster: Cluster = field(default_factory=Cluster)
     recorder: Recorder = field(default_factory=Recorder)
 
@@ -116,16 +141,32 @@ class _Trial:
         kinds = random.sample(FAULTS, random.randint(2, len(FAULTS)))
         faults = Faults(computers, self.seed, kinds, random.choice((0.5, 2.0)), random.choice((0.5, 2.0)))
         with TraceHandler(computers, logging.WARNING):
-            faults.start()
+            if self.has_faults:
+                _failure_monitor().expects_faults = True
+                faults.start()
             callers = [self._repeat(f"caller {number}", self._call, system) for number in range(CALLERS)]
             await asyncio.gather(*callers, self._repeat("reader", self._read, system))
             faults.stop()
             self._require_no_violation()
             await self._finish_shutdowns()
             await self._compare_states()
-            if self.check is not None:
-                await self.check(system)
+            await self._run_check(system)
             self._require_no_violation()
+        self.needs_run_without_faults = _failure_monitor().has_excused_ambiguous_error
+
+    async def _run_check(self, system: DistributedActorSystem) -> None:
+        """Call the user's check, once every node can reach every member again."""
+        if self.check is None:
+            return
+        names = self.cluster.computers.names
+        for name in names:
+            await self.cluster.run_on(name, partial(_wait_until_connected, names))
+        await _wait_until_connected(names, system)
+        if self.on_members:
+            for name in names:
+                await self.cluster.run_on(name, self.check)
+        else:
+            await self.check(system)
 
     async def _finish_shutdowns(self) -> None:
         """Wait for the graceful shutdowns in progress.
@@ -154,14 +195,17 @@ class _Trial:
 
     async def _call(self, system: DistributedActorSystem, random: Random) -> None:
         try:
-            await self.operation(system, random)
-        except CastyError as error:
-            if not is_caused_by_fault(error):
+            if not self.on_members:
+                await self.operation(system, random)
+            elif names := sorted(self.cluster.systems):
+                await self.cluster.run_on(random.choice(names), lambda member: self.operation(member, random))
+        except Exception as error:
+            if not _failure_monitor().excuse(error):
                 raise
             self.cluster.computers.note(f"a caller got {error!r}")
 
     async def _read(self, system: DistributedActorSystem, random: Random) -> None:
-        """Run a read barrier on a random member, since the user's workload cannot access members directly."""
+        """Run a read barrier on a random member, since the user's workload may never run one."""
         names = sorted(self.cluster.systems)
         if names:
             with contextlib.suppress(CastyError):
@@ -194,6 +238,25 @@ class _Trial:
                 continue
             if not are_equal(first.callback, other.callback):
                 raise AssertionError(f"{text}: the callback has {_difference(first.callback, other.callback)}")
+
+
+def _failure_monitor() -> FailureMonitor:
+    monitor = platform.current().failure_observer
+    assert isinstance(monitor, FailureMonitor), "a trial runs in virtual time"
+    return monitor
+
+
+async def _wait_until_connected(members: list[str], system: DistributedActorSystem) -> None:
+    """Wait until a node has a working connection for actor messages to each of the other members."""
+    parts = parts_of(system)
+    for name in members:
+        while name != system.node_id:
+            connection = parts.remote.connection_to(NodeId(name), MEMBER)
+            if connection is not None:
+                await parts.mesh.pings.reach([connection])  # after a power cut, a dead connection looks open
+                if connection.is_open:
+                    break
+            await asyncio.sleep(PAUSE_SECONDS)
 
 
 class _States(NamedTuple):

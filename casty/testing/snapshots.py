@@ -26,6 +26,10 @@ def are_equal(one: bytes, other: bytes) -> bool:
         return True
 
 
+def _json_lines(data: bytes) -> object:
+    return [json.loads(line) for line in data.splitlines()]
+
+
 def _unpickled(data: bytes) -> object:
     if data[:1] != b"\x80":  # almost any text begins like a pickle of the oldest protocol
         raise ValueError("not a pickle")
@@ -34,6 +38,7 @@ def _unpickled(data: bytes) -> object:
 
 _FORMATS: Final[tuple[Callable[[bytes], object], ...]] = (
     json.loads,
+    _json_lines,
     gzip.decompress,
     zlib.decompress,
     unpack,

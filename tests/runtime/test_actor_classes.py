@@ -341,7 +341,7 @@ async def test_hook_that_is_not_async_is_reported(caplog: pytest.LogCaptureFixtu
     async with ActorSystem() as system:
         sync: Any = Sync
         ref = await system.spawn(sync, name="a")
-        text = rf"TypeError: .*Sync\.receive.* is not async; {FORM}"
+        text = rf"TypeError: Sync\.receive is not async; {FORM}"
         with pytest.raises(ActorFailedError, match=text):
             await ref.ask(1)
         start: Any = SyncStart

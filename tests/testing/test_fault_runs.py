@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -230,6 +230,84 @@ def test_a_failed_check_names_its_seed() -> None:
     with pytest.raises(AssertionError, match="too much") as caught:
         run_with_faults(prepare, add, check, seeds=range(2, 9), seconds=1)
     assert caught.value.__notes__[0].startswith("Seed 2 failed.")
+
+
+class ProtocolError(Exception):
+    """An application's own error that has the name of one of Casty's."""
+
+
+class Desk(Actor[str]):
+    """Makes the call that its message names, and catches nothing."""
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        match msg:
+            case "append":
+                await ctx.system.append_command(1, forward=True, timeout=1)
+            case "task group":
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(ctx.system.read_barrier(timeout=0.5))
+                    tasks.create_task(ctx.system.append_command(1, forward=True, timeout=0.5))
+            case "through another actor":
+                await (await ctx.spawn(Desk)).ask("append")
+            case "misspelled lookup":
+                await ctx.system.lookup("dsek", timeout=0.1)
+            case "own error":
+                raise ProtocolError("NotExecutedError: only a text")
+            case _:
+                pass
+        ctx.reply(None)
+
+
+async def prepare_desk(system: DistributedActorSystem) -> None:
+    await prepare(system)
+    await system.spawn(Desk, name="desk")
+
+
+def ask_desk(*messages: str) -> Operation:
+    def ask(system: DistributedActorSystem, random: Random) -> Awaitable[object]:
+        desk = system.ref("desk", Desk, node=random.choice(("n1", "n2", "n3")))
+        return desk.ask(random.choice(messages))
+
+    return ask
+
+
+@pytest.mark.extended
+@seeds(4)
+@pytest.mark.slow_except("1")
+def test_an_actor_need_not_catch_the_errors_that_faults_cause(seed: int) -> None:
+    """The check also shows that every desk has survived, and that the test's node has reconnected."""
+
+    async def check(system: DistributedActorSystem) -> None:
+        for name in ("n1", "n2", "n3"):
+            await system.ref("desk", Desk, node=name).ask("ping")
+
+    operation = ask_desk("append", "task group", "through another actor")
+    run_with_faults(prepare_desk, operation, check, seeds=[seed], seconds=5)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("bug", ["misspelled lookup", "own error"])
+def test_faults_do_not_excuse_an_actor_that_always_fails(bug: str) -> None:
+    with pytest.raises(ActorFailedError):
+        run_with_faults(prepare_desk, ask_desk(bug), seeds=[0], seconds=1)
+
+
+@pytest.mark.extended
+@seeds(4)
+@pytest.mark.slow_except("1")
+def test_the_workload_and_the_check_can_run_on_members(seed: int) -> None:
+    checked: list[str | None] = []
+
+    async def append_under_a_lease(system: DistributedActorSystem, random: Random) -> None:
+        async with system.lease(f"lock {random.random()}", timeout=0.5), asyncio.TaskGroup() as tasks:
+            tasks.create_task(system.append_command(1, forward=True, timeout=0.5))
+
+    async def check(system: DistributedActorSystem) -> None:
+        await system.read_barrier()
+        checked.append(system.node_id)
+
+    run_with_faults(prepare, append_under_a_lease, check, seeds=[seed], seconds=5, on_members=True)
+    assert checked == ["n1", "n2", "n3"]
 
 
 class Stuck(Actor[str]):

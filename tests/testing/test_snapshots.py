@@ -16,6 +16,7 @@ from casty.testing.snapshots import are_equal
 FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
     "json": lambda state: json.dumps(state).encode(),
     "pairs in json": lambda state: json.dumps([{"key": key, "value": state[key]} for key in state]).encode(),
+    "json lines": lambda state: b"\n".join(json.dumps({key: state[key]}).encode() for key in state),
     "msgpack": pack,
     "pickle": pickle.dumps,
     "an object in a pickle": lambda state: pickle.dumps(SimpleNamespace(state=state)),

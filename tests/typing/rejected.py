@@ -53,6 +53,10 @@ from tests.typing.messages import (
 )
 
 
+async def using_the_log_without_a_cluster(system: ActorSystem) -> None:
+    await system.append_command(1)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+
+
 async def spawning(system: ActorSystem) -> None:
     await system.spawn(Foreign)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
     await system.spawn(lambda: Foreign())  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]

@@ -1,0 +1,196 @@
+"""Actors that use the log: which failed calls they survive, and how a rejection reaches their caller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from casty import (
+    Actor,
+    ActorFailedError,
+    ActorStoppedError,
+    ActorSystem,
+    ApplicationError,
+    ApplyError,
+    CommitUncertainError,
+    Context,
+    DistributedActorSystem,
+    Escalate,
+    LeaseLostError,
+    NotExecutedError,
+    ReentrancyError,
+    Restart,
+    SerializationError,
+    StorageError,
+    SystemStoppedError,
+    WaitTimeoutError,
+)
+from casty.testing import Cluster, expect_failure
+from casty.types import Lease
+
+UNCERTAIN = CommitUncertainError("the leader changed")
+
+
+class SeatTakenError(ApplicationError):
+    pass
+
+
+def book(seat: str) -> None:
+    if seat == "taken":
+        raise SeatTakenError(seat)
+    if seat == "bug":
+        raise KeyError(seat)
+
+
+class Desk(Actor[str | list[str]]):
+    """Appends a command, or several in a task group. Replies with the number of messages that it has had."""
+
+    def __init__(self, key: str = "", lease: Lease | None = None) -> None:
+        self.count = 0
+
+    async def receive(self, msg: str | list[str], ctx: Context[str | list[str]]) -> None:
+        self.count += 1
+        if isinstance(msg, list):
+            async with asyncio.TaskGroup() as tasks:
+                for command in msg:
+                    tasks.create_task(ctx.system.append_command(command, forward=True))
+        elif msg == "read":
+            await ctx.system.read_barrier(timeout=1)
+        elif msg != "count":
+            await ctx.system.append_command(msg, forward=True, timeout=1)
+        ctx.reply(self.count)
+
+
+async def set_up(system: DistributedActorSystem) -> None:
+    system.set_apply_callback(book)
+    await system.spawn(Desk, name="desk")
+
+
+async def test_an_actor_survives_calls_that_fail_for_want_of_a_leader(cluster: Cluster) -> None:
+    """[ACTOR-20] The asker cannot tell what the actor did before the call, so the effect is "maybe"."""
+    desk = (await cluster.start(3, set_up)).ref("desk", Desk, node="n1")
+    cluster.partition(["n1"], ["n2"], ["n3"])
+    for message in ("12A", "read"):
+        with pytest.raises(ActorFailedError) as caught:
+            await desk.ask(message)
+        assert caught.value.effect == "maybe"
+    cluster.heal()
+    assert await desk.ask("count") == 3
+
+
+@pytest.mark.parametrize("kind", ["restart", "singleton", "distributed"])
+async def test_an_actor_that_would_be_replaced_is_replaced(cluster: Cluster, kind: str) -> None:
+    """[ACTOR-20] Such an actor may rely on its next instance to reload its state."""
+
+    async def set_up_desks(system: DistributedActorSystem) -> None:
+        system.set_apply_callback(book)
+        await system.spawn(Desk, name="restart", supervision=Restart())
+        system.singleton("singleton", lambda lease: Desk())
+        system.distribute("distributed", Desk)
+
+    system = await cluster.start(1, set_up_desks)
+    desk = system.ref("distributed/1", Desk) if kind == "distributed" else await system.lookup(kind, Desk)
+    with pytest.raises(ActorFailedError, match="ApplyError"):
+        await desk.ask("bug")
+    await asyncio.sleep(30)
+    assert await desk.ask("count") == 1
+
+
+@asynccontextmanager
+async def failing_in_the_background() -> AsyncGenerator[None]:
+    async def fail() -> None:
+        await asyncio.sleep(0.1)
+        raise UNCERTAIN
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(fail())
+        yield
+
+
+class Raising(Actor[Exception | str]):
+    """Raises the exception that it is sent, or lets a context manager or a child fail."""
+
+    async def receive(self, msg: Exception | str, ctx: Context[Exception | str]) -> None:
+        if isinstance(msg, Exception):
+            raise msg
+        if msg == "context manager":
+            await ctx.enter(failing_in_the_background())
+        if msg == "child":
+            child = await ctx.spawn(Raising, supervision=Escalate())
+            await child.send(UNCERTAIN)
+        ctx.reply("alive")
+
+
+class Deciding(Raising):
+    def on_error(self, exc: Exception) -> Any:
+        return super().on_error(exc)
+
+
+@pytest.mark.usefixtures("failing_actors")
+@pytest.mark.parametrize(
+    ("actor", "message", "survives"),
+    [
+        (Raising, UNCERTAIN, True),
+        (Raising, NotExecutedError("no leader"), True),
+        (Raising, WaitTimeoutError("the lease is taken"), True),
+        (Raising, ExceptionGroup("calls", [UNCERTAIN, ApplyError("rejected")]), True),
+        (Raising, ExceptionGroup("calls", [UNCERTAIN, KeyError("a bug")]), False),
+        (Raising, SerializationError("cannot send it"), False),
+        (Raising, ReentrancyError("deadlock"), False),
+        (Raising, LeaseLostError("not renewed"), False),
+        (Raising, StorageError("the disk failed"), False),
+        (Raising, SystemStoppedError("shut down"), False),
+        (Raising, "context manager", False),
+        (Raising, "child", False),
+        (Deciding, UNCERTAIN, False),
+    ],
+)
+async def test_an_actor_survives_only_the_failure_of_the_other_side(
+    actor: type[Raising], message: Exception | str, survives: bool
+) -> None:
+    """[ACTOR-20]"""
+    async with ActorSystem() as system:
+        ref = await system.spawn(actor)
+        await ref.send(message)
+        await asyncio.sleep(1)
+        if survives:
+            assert await ref.ask("ping") == "alive"
+        else:
+            with pytest.raises(ActorStoppedError):
+                await ref.ask("ping")
+
+
+async def test_a_rejection_by_the_apply_callback_reaches_the_asker(cluster: Cluster) -> None:
+    """[ACTOR-77] Without an asker, the actor fails but survives. A direct caller gets ApplyError."""
+    desk = (await cluster.start(1, set_up)).ref("desk", Desk, node="n1")
+    with pytest.raises(SeatTakenError, match="taken"):
+        await desk.ask("taken")
+    with pytest.raises(SeatTakenError, match="taken"):
+        await desk.ask(["free", "taken"])
+    with pytest.raises(ActorFailedError, match="KeyError"):
+        await desk.ask("bug")
+    with expect_failure(ApplyError):
+        await desk.send("taken")
+        assert await desk.ask("count") == 5
+    with pytest.raises(ApplyError):
+        await cluster.run_on("n1", lambda system: system.append_command("taken"))
+
+
+@pytest.mark.parametrize("name", ["append_command", "read_barrier", "is_leader", "leader_id"])
+async def test_a_local_system_explains_that_it_has_no_log(name: str) -> None:
+    async with ActorSystem() as system:
+        with pytest.raises(AttributeError, match=f"{name} needs a cluster.*run a DistributedActorSystem"):
+            getattr(system, name)
+
+
+async def test_a_test_can_fake_the_log_of_a_local_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    append_command = AsyncMock(return_value=True)
+    async with ActorSystem() as system:
+        monkeypatch.setattr(system, "append_command", append_command, raising=False)
+        await (await system.spawn(Desk)).ask("12A")
+    append_command.assert_awaited_once_with("12A", forward=True, timeout=1)
