@@ -48,7 +48,7 @@ FAILED_CALL_ERRORS = (
 """The errors of a call whose other side failed, was unavailable or did not answer (ACTOR-20).
 
 Casty's other errors say that the call itself was wrong, or that the caller has lost its lease or its node.
-An actor must not run on after those.
+An actor must not run on after those. An actor that was not found counts as unavailable.
 """
 
 

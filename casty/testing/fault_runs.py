@@ -59,9 +59,9 @@ def run_with_faults(
     After the faults stop, all members must converge on the same state. The state of an apply callback is
     compared through its snapshots, ignoring the order of items. To compare the order too, use `check`.
 
-    A fault can also make an actor fail, by failing one of its own calls, or make a wait for a lease time out.
-    A bug such as a misspelled name looks the same. So the first time that either happens, the workload is run
-    once more, without faults and without `check`, and must not fail in that way.
+    A fault can also cause `ActorFailedError`, by failing a call that the asked actor makes, or make a wait for
+    a lease time out. A bug in the actor, such as a misspelled name, looks the same. So the first time that
+    either happens, the workload runs once more, without faults or `check`, and must not fail in that way.
 
     Any exception is annotated with the failing seed and the most recent events.
 

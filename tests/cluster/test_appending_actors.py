@@ -13,6 +13,7 @@ import pytest
 from casty import (
     Actor,
     ActorFailedError,
+    ActorRef,
     ActorStoppedError,
     ActorSystem,
     ApplicationError,
@@ -163,6 +164,25 @@ async def test_an_actor_survives_only_the_failure_of_the_other_side(
         else:
             with pytest.raises(ActorStoppedError):
                 await ref.ask("ping")
+
+
+@pytest.mark.usefixtures("failing_actors")
+async def test_a_parent_that_replaces_its_children_still_sees_them_stop() -> None:
+    """[ACTOR-20]"""
+    reasons: list[Exception | None] = []
+
+    class Parent(Actor[None]):
+        async def receive(self, msg: None, ctx: Context[None]) -> None:
+            child = await ctx.spawn(Raising)
+            await child.send(UNCERTAIN)
+
+        async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
+            reasons.append(exc)
+
+    async with ActorSystem() as system:
+        await (await system.spawn(Parent)).send(None)
+        await asyncio.sleep(1)
+        assert reasons == [UNCERTAIN]
 
 
 async def test_a_rejection_by_the_apply_callback_reaches_the_asker(cluster: Cluster) -> None:

@@ -176,7 +176,7 @@ async def test_the_context_is_there_in_on_start_without_any_constructor(system: 
     assert await early.ask("?") == (True, True)
     actor = Early()
     await system.spawn(lambda: actor)
-    assert actor.system is system
+    assert id(actor.system) == id(system)  # type checkers see no overlap between the two types
 
 
 async def test_spawn_passes_positional_arguments_on(system: ActorSystem, notes: list[str]) -> None:
