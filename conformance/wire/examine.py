@@ -95,7 +95,8 @@ def _payload(frame: Frame, first: bool | None, found: Examined) -> None:
 
 def _form(root: Node, first: bool | None) -> str:
     if first is None:
-        first = root.kind == "map" and any(key.value == "version" for key, _ in root.pairs)
+        # Some encoders capitalize keys by default. Such a hello is malformed, but it is still a hello.
+        first = root.kind == "map" and any(key.value in ("version", "Version") for key, _ in root.pairs)
     return _HELLO if first else _PEERS
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from conformance import _protocol as protocol
 from conformance.trace.invariants import (
     EACH_MAX,
     Checker,
@@ -24,6 +25,7 @@ from conformance.trace.invariants.leader_term import Run, Terms
 from conformance.trace.record import Sent
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Server, encode, message
+from conformance.wire.value import pack
 from tests.conformance.traces import formed
 
 
@@ -122,6 +124,15 @@ def test_a_frame_that_breaks_its_schema_is_its_sender_s_fault() -> None:
     assert (violation.invariant, violation.node, violation.harness) == ("W12", "n1", False)
     assert violation.text.startswith(f"n1 sent (record {len(script.records) - 1}) PRE_VOTE_RESPONSE: ")
     assert violation.rules[0].startswith("PAYLOAD-")
+
+
+@pytest.mark.parametrize("key", ["Version", "protocol_version"])
+def test_a_first_peer_list_is_judged_as_a_hello_whatever_its_keys(key: str) -> None:
+    script = formed()
+    hello = Frame(protocol.PEER_LIST, b"n1", pack({key: 2}))
+    script.records.append(Sent(9.0, 99, "n1", "n2", hello))
+    [violation] = script.violations()
+    assert "PEER_LIST.hello.version" in violation.text
 
 
 def test_violation_by_the_suite_is_blamed_on_it_unless_intentional() -> None:

@@ -183,6 +183,9 @@ class Attribution:
 
     def _sent(self, index: int, record: Sent) -> Observed | None:
         found = examine(record.frame, None)
+        if found.problems and self._must_be_hello(record):
+            # A hello whose key `version` is misspelled would otherwise be told that it lacks `peers`.
+            found = examine(record.frame, True)
         kind = found.kind
         self.problems = found.problems
         if found.problems or not (kind in REQUESTS or kind in ANSWERS or kind == "PEER_LIST.hello"):
@@ -207,6 +210,12 @@ class Attribution:
             self.complete = False
             self.lacks_hello = True
         return self._pair(connection, index, record, seen, sender, receiver)
+
+    def _must_be_hello(self, record: Sent) -> bool:
+        """Return whether a frame is a PEER_LIST whose sender has sent no valid hello on that connection."""
+        connection = self._connections.get(record.connection)
+        has_sent_hello = connection is not None and record.source in connection.parties
+        return self.complete and record.frame.kind == "PEER_LIST" and not has_sent_hello
 
     def _pair(
         self, connection: _Connection, index: int, record: Sent, seen: Message, sender: Party, receiver: Party
