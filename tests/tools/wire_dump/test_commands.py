@@ -55,7 +55,7 @@ def test_times_are_relative_absolute_or_differences(tool: Tool) -> None:
     capture = TcpBuilder().open().send(vote("n2", 3)).later(1).send(vote("n2", 4)).file()
     times = [line.partition("]")[0] for line in tool(capture, "-t", "delta").lines]
     assert times == ["[   0.002000", "[   1.001000"]
-    assert tool(capture, "-t", "abs").lines[1].startswith("1970-01-01 00:00:01.004000")
+    assert tool(capture, "-t", "abs").lines[1].startswith("1970-01-01 00:00:01.004000Z")
 
 
 @pytest.mark.extended
