@@ -101,6 +101,10 @@ def test_entries_are_removed_only_by_a_conflict() -> None:
         (3, (9, 1), None, None, "VOTE-3"),
         (2, (9, 2), None, N3, "VOTE-5"),
         (3, (2, 2), N3, N3, ""),
+        (2, (1, 1), N2, None, ""),  # a repeated vote
+        (2, (1, 1), N2, N3, "VOTE-5"),
+        (2, (1, 1), None, N2, "VOTE-3"),
+        (3, (1, 1), N2, None, "VOTE-3"),
     ],
 )
 def test_a_wrong_grant_breaks_one_rule(
@@ -112,6 +116,19 @@ def test_a_wrong_grant_breaks_one_rule(
     )
     grant = message("answer", "n1", term=max(2, term), request_term=term, vote_granted=True)
     assert broken(lambda: server.on_vote_request(N2, request, grant)) == rule
+
+
+@pytest.mark.parametrize(
+    ("last_index", "voted_for", "leader", "rule"),
+    [(2, None, None, "VOTE-3"), (2, N2, None, "VOTE-2"), (1, N2, None, ""), (2, None, N2, ""), (2, N2, N2, "")],
+)
+def test_a_denial_needs_a_rule_that_allows_it(
+    last_index: int, voted_for: Server | None, leader: Server | None, rule: str
+) -> None:
+    """[VOTE-2] [VOTE-5] A voter may compare the logs again, and may deny a leader that has already won."""
+    server = replace(follower(2), voted_for=voted_for, leader=leader)
+    request = message("vote", "n2", term=2, last_log_index=last_index, last_log_term=2, members=SERVERS[:4])
+    assert broken(lambda: server.on_vote_request(N2, request, answer(2, vote_granted=False))) == rule
 
 
 @pytest.mark.parametrize(("is_granted", "rule"), [(False, ""), (True, "VOTE-2")])

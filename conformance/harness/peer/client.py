@@ -157,13 +157,26 @@ class Client:
     async def kv_answers(self, *ids: int) -> list[dict[str, Any]]:
         """Wait for the replies to several `$kv` requests, and return them in the order of `ids`."""
         found: dict[int, dict[str, Any]] = {}
+        await self._collect_kv_answers(ids, found)
+        return [found[id] for id in ids]
+
+    async def kv_answers_until_closed(self, *ids: int) -> list[dict[str, Any] | None]:
+        """Like `kv_answers`, but return None for each reply that is missing when the node disconnects."""
+        found: dict[int, dict[str, Any]] = {}
+        try:
+            await self._collect_kv_answers(ids, found)
+        except ExpectationFailed as failure:
+            if not failure.is_cut_off:
+                raise
+        return [found.get(id) for id in ids]
+
+    async def _collect_kv_answers(self, ids: Sequence[int], found: dict[int, dict[str, Any]]) -> None:
         while len(found) < len(ids):
             (missing, *_) = [id for id in ids if id not in found]
             only = {"id": missing} if len(found) == len(ids) - 1 else {}
             received = await self.connection.receive("ASK_RES", **only)
             if received["id"] in ids:
                 found[received["id"]] = _kv_answer_in(received)
-        return [found[id] for id in ids]
 
     async def raft(self, op: str, **rest: Any) -> Any:
         """Send an operation such as "status" to the introspection actor `$raft`, and return the reply.
