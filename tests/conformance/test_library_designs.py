@@ -31,6 +31,7 @@ DESIGNS = [
     "pre-vote shows-leader-as-vote",
     "writes-in-parallel abstains-after-restart",
     "syncs-in-background",
+    "appends-no-op appends-in-background limits-unanswered-requests",
     "applies-one-entry-per-tick",
     "counts-votes-on-tick",
     "votes-only-after-timeout",
