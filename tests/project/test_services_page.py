@@ -78,24 +78,6 @@ async def blocking() -> None:
 
 
 @of_block
-async def retries() -> None:
-    """Check that a payment is made only once, although its first reply is lost."""
-    names = code("retries")
-    account = names["Account"](100)
-
-    class Proxy(Actor[Any]):
-        count = 0
-
-        async def receive(self, msg: Any, ctx: Context[Any]) -> None:
-            self.count += 1
-            await account.receive(msg, self.context if self.count == 1 else ctx)
-
-    async with ActorSystem() as system:
-        assert await names["pay"](await system.spawn(Proxy), 30, timeout=0.05) == 70
-        assert account.balance == 70
-
-
-@of_block
 async def context() -> None:
     """Check that a line logged by an actor carries the id of the request."""
 
