@@ -8,13 +8,15 @@ from typing import Any
 import msgpack
 import pytest
 
-from casty import Mailbox, MailboxFullError
+from casty import Actor, Context, DistributedActorSystem, Mailbox, MailboxFullError
 from casty.base import _protocol as p
 from casty.network import connection as connection_module
 from casty.runtime.mailbox import EXCESS_BYTES_MAX
+from casty.testing import Cluster
 from casty.types import DeadLetter
 from tests.cluster.actors import Counter, Echo, Keeper, Point, spawned
 from tests.cluster.harness import client, cluster, meshed, pair, until, within
+from tests.project.documents import GUIDE, blocks, namespace
 from tests.support import logged
 from tests.support.actors import Recorder, make_busy
 from tests.support.peers import peer_of
@@ -181,3 +183,37 @@ async def test_a_waiting_mailbox_warns_once_when_it_loses_sends(
         assert a.dead_letter_count == 30 - kept
     (warning,) = [line for line in logged(caplog) if "losing messages" in line]
     assert "class Bounded" in warning
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("address", ["orders", "distributed/1"])
+async def test_the_overload_guides_recipe_loses_no_message(cluster: Cluster, address: str) -> None:
+    """[ACTOR-5] The same burst from a non-member node loses most of its messages if it is not paced."""
+    items = [str(number) for number in range(1000)]
+    handled: list[str] = []
+
+    class Orders(Actor[str]):
+        mailbox = Mailbox(100)
+
+        def __init__(self, key: str = "", lease: object = None) -> None:
+            pass
+
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            await asyncio.sleep(0.001)
+            handled.append(msg)
+            ctx.reply(None)
+
+    async def setup(system: DistributedActorSystem) -> None:
+        await system.spawn(Orders, name="orders")
+        system.distribute("distributed", Orders)
+
+    system = await cluster.start(1, setup)
+    orders = system.ref(address, Orders, node="n1" if address == "orders" else None)
+    await namespace(blocks(GUIDE)["pacing"][0])["send_all"](orders, items)
+    assert handled == items
+
+    handled.clear()
+    for item in items:
+        await orders.send(item)
+    await asyncio.sleep(5)
+    assert len(handled) < 500
