@@ -15,7 +15,8 @@ REFERENCE = DOCS / "reference"
 
 def test_the_reference_describes_each_public_name_once() -> None:
     blocks = [block for page in REFERENCE.glob("api/*.md") for block in api.BLOCK.findall(page.read_text())]
-    assert sorted(" ".join(blocks).split()) == sorted(api.PUBLIC)
+    grouped = [f"{api.GROUPED_CLASS}.{member}" for member in api.public_members(api.GROUPED_CLASS)]
+    assert sorted(" ".join(blocks).split()) == sorted([*api.PUBLIC, *grouped])
 
 
 def test_a_node_shows_the_methods_of_its_mixins() -> None:

@@ -27,6 +27,9 @@ PUBLIC: dict[str, Any] = {
 BLOCK = re.compile(r"^```api\n(.*?)^```$", re.S | re.M)
 """A block in a page that lists the qualified names to document there."""
 
+GROUPED_CLASS = "casty.DistributedActorSystem"
+"""The class whose page lists each of its members by itself, so that they can be grouped by subject."""
+
 
 def _own_bases(cls: type) -> list[type]:
     """Return the class and its private mixins, without the bases that are documented elsewhere."""
@@ -53,6 +56,12 @@ def public_members(name: str) -> dict[str, Any]:
 
 
 def _directive(name: str) -> str:
+    owner, _, member = name.rpartition(".")
+    if owner == GROUPED_CLASS:
+        is_property = isinstance(public_members(owner)[member], property)
+        return f".. autoproperty:: {name}\n" if is_property else f".. automethod:: {name}\n"
+    if name == GROUPED_CLASS:
+        return f".. autoclass:: {name}\n"
     value = PUBLIC[name]
     if isinstance(value, TypeAliasType):
         # autodoc finds the docstring of an alias only in the module that defines it.
