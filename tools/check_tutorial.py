@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Runs the tutorial's commands with the `python` and `casty` of one environment, and checks their output.
+"""Runs the commands of both tutorials with the programs of one environment, and checks their output.
 
-The only changes to the page are free ports and a faster counting loop. Any node may be the leader.
+The only changes to the pages are free ports, process ids and a faster counting loop. Any node may lead.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
@@ -21,11 +22,14 @@ from random import Random
 
 from casty.cli.console import program
 
-PAGE = Path(__file__).resolve().parent.parent / "casty" / "docs" / "tutorial.md"
+DOCS = Path(__file__).resolve().parent.parent / "casty" / "docs"
+FIRST_PAGE = DOCS / "tutorial.md"
+SECOND_PAGE = DOCS / "replicated-tutorial.md"
+FRAMES = re.compile(r"<!-- output: casty-wire-dump -->\n```text\n(.*?)```", re.DOTALL)
 FILE = re.compile(r"<!-- file: (\S+) -->\n```python\n(.*?)```", re.DOTALL)
 STEP = re.compile(r"^([$>]) (.*)\n((?:(?![$>] |```).*\n)*)", re.MULTILINE)
 SECONDS = 200.0
-"""The generous time limit for the whole tutorial, after which all its processes are killed."""
+"""The generous time limit for a whole tutorial, after which all its processes are killed."""
 
 
 def free_ports() -> Iterator[int]:
@@ -40,46 +44,119 @@ def free_ports() -> Iterator[int]:
         yield first
 
 
-def expect(process: subprocess.Popen[str], wanted: list[str], *, is_exact: bool) -> None:
-    """Read a process's output until the `wanted` lines have appeared in order, ignoring node ids and URL ports.
+def expect(process: subprocess.Popen[str], wanted: list[str], *, is_exact: bool) -> str:
+    """Read a process's output until the `wanted` lines have appeared in order, and return the last line.
 
-    Other lines may come between them unless `is_exact` is true. Raise AssertionError on a mismatch.
+    Node ids, process ids and the ports in URLs may differ. Other lines may come between the wanted ones unless
+    `is_exact` is true. Raise AssertionError on a mismatch.
     """
+    variable = r"\bn\d\b|(?<=:)\d+(?=/)|(?<=process\\ )\d+"
+    patterns = [re.sub(variable, r"\\w+", re.escape(line)) for line in wanted]
+    return expect_patterns(process, patterns, is_exact=is_exact)
+
+
+def expect_patterns(process: subprocess.Popen[str], patterns: list[str], *, is_exact: bool) -> str:
+    """Like `expect`, but with a regular expression for each line."""
     assert process.stdout is not None
-    for line in wanted:
-        pattern = re.sub(r"\bn\d\b|(?<=:)\d+(?=/)", r"\\w+", re.escape(line))
+    got = ""
+    for pattern in patterns:
         seen = list[str]()
         while not re.fullmatch(pattern, (got := process.stdout.readline()).rstrip("\n")):
             seen.append(got)
             if is_exact or not got:
-                raise AssertionError(f"{process.args!r}: expected {line!r}, got {''.join(seen)!r}")
+                raise AssertionError(f"{process.args!r}: expected {pattern!r}, got {''.join(seen)!r}")
+    return got
 
 
-def kill_all(processes: list[subprocess.Popen[str]]) -> None:
-    for process in processes:
-        process.kill()
+class Terminals(ExitStack):
+    """Saves a page's files in `folder`, and runs its commands there. Leaving the block stops them all."""
+
+    def __init__(self, page: str, folder: Path) -> None:
+        super().__init__()
+        self._folder = folder
+        self._processes: list[subprocess.Popen[str]] = []
+        for name, code in FILE.findall(page):
+            (folder / name).write_text(code, encoding="utf-8")
+        timer = threading.Timer(SECONDS, self._kill_all)
+        timer.start()
+        self.callback(timer.cancel)
+
+    def start(self, program: Path, *arguments: str) -> subprocess.Popen[str]:
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        process = subprocess.Popen(
+            [program, *arguments],
+            cwd=self._folder,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            encoding="utf-8",
+            # A background job inherits an ignored SIGINT, and could then not be stopped with Ctrl-C.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+        self._processes.append(self.enter_context(process))
+        self.callback(process.terminate)
+        return process
+
+    def _kill_all(self) -> None:
+        for process in self._processes:
+            process.kill()
 
 
-def follow(programs: Path, folder: Path) -> None:
-    """Run the tutorial in `folder` with the executables in `programs`. Raise AssertionError if any output
-    differs.
-    """
+def with_ports(page: str, first: int, shown_first: int) -> str:
+    """Replace three consecutive ports in a page, beginning with `shown_first`, with those from `first` on."""
+    for offset in range(3):
+        page = re.sub(rf"\b{shown_first + offset}\b", str(first + offset), page)
+    return page
+
+
+def follow_first(programs: Path, wire_dump: Path, folder: Path) -> None:
+    """Run the first tutorial in `folder`. Raise AssertionError if any output differs."""
+    ports = free_ports()
+    page = FIRST_PAGE.read_text(encoding="utf-8")
+    page = with_ports(page, next(ports), 8001)
+    page = with_ports(page, next(ports), 9001)
+    members: dict[str, subprocess.Popen[str]] = {}
+    real_names: dict[str, str] = {}  # on the page, n2 is the first leader
+    relay = None
+    with Terminals(page, folder) as terminals:
+        for _, line, output in STEP.findall(page):
+            wanted = output.splitlines()
+            name, *words = (real_names.get(word, word) for word in shlex.split(line))
+            if name == "kill":
+                members.pop(real_names["n2"]).kill()
+            elif name == "casty-wire-dump":
+                for member in members.values():
+                    member.send_signal(signal.SIGINT)
+                assert [member.wait() for member in members.values()] == [0, 0, 0]
+                real_names = {}
+                relay = terminals.start(wire_dump, *words)
+            elif words[0] == "auction.py":
+                members[words[1]] = terminals.start(programs / name, *words)
+                ready = expect(members[words[1]], wanted, is_exact=True)
+                if ready and not real_names:
+                    leader = ready.split()[-2]
+                    real_names = {"n2": leader, leader: "n2"}
+            else:
+                process = terminals.start(programs / name, *words)
+                expect(process, wanted, is_exact=True)
+                assert process.wait() == 0, f"{line} failed"
+        assert relay is not None, "the tutorial never starts wire-dump"
+        (frames,) = FRAMES.findall(page)
+        # Times, terms, sizes and node ids all vary, and so does the padding of the time.
+        patterns = [re.sub(r"(\\ )*\d+", r" *\\d+", re.escape(frame)) for frame in frames.splitlines()]
+        expect_patterns(relay, patterns, is_exact=False)
+
+
+def follow_second(programs: Path, folder: Path) -> None:
+    """Run the second tutorial in `folder`. Raise AssertionError if any output differs."""
     ports = free_ports()
     port = next(ports)
     http = next(ports)
-    page = PAGE.read_text(encoding="utf-8")
-    page = re.sub(r":800(\d)", lambda found: f":{port + int(found[1]) - 1}", page)
+    page = with_ports(SECOND_PAGE.read_text(encoding="utf-8"), port, 8001)
     page = page.replace("sleep(0.2)", "sleep(0.02)").replace(
         "--persistence-dir", f"--port {port} --http {http} --persistence-dir"
     )
-    for name, code in FILE.findall(page):
-        (folder / name).write_text(code, encoding="utf-8")
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    processes: list[subprocess.Popen[str]] = []
-    with ExitStack() as stack:
-        timer = threading.Timer(SECONDS, kill_all, [processes])
-        timer.start()
-        stack.callback(timer.cancel)
+    with Terminals(page, folder) as terminals:
         cluster = None
         counting = None
         rest = list[str]()
@@ -96,17 +173,7 @@ def follow(programs: Path, folder: Path) -> None:
                 continue
             name, *words = shlex.split(line)
             is_cluster = words[0] == "dev"
-            pipe = subprocess.PIPE
-            process = subprocess.Popen(
-                [programs / name, *words],
-                cwd=folder,
-                env=environment,
-                stdin=pipe,
-                stdout=pipe,
-                encoding="utf-8",
-            )
-            processes.append(stack.enter_context(process))
-            stack.callback(process.terminate)
+            process = terminals.start(programs / name, *words)
             if "…" in wanted:  # the command keeps running during the next steps
                 counting = process
                 at = wanted.index("…")
@@ -119,9 +186,11 @@ def follow(programs: Path, folder: Path) -> None:
 
 @program
 def main() -> int:
-    """Check the tutorial. An optional argument names the directory with `python` and `casty`."""
-    with tempfile.TemporaryDirectory() as folder:
-        follow(Path(sys.argv[1]) if sys.argv[1:] else Path(sys.executable).parent, Path(folder))
+    """Check both tutorials. An optional argument names the directory with `python` and Casty's commands."""
+    programs = Path(sys.argv[1]) if sys.argv[1:] else Path(sys.executable).parent
+    with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
+        follow_first(programs, programs / "casty-wire-dump", Path(first))
+        follow_second(programs, Path(second))
     return 0
 
 

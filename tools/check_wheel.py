@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from build_speedups import SOURCE, WHEEL_MODULE
-from check_tutorial import follow
+from check_tutorial import follow_first, follow_second
 
 from casty import __version__
 from casty.cli.console import program
@@ -213,18 +213,19 @@ def check_missing_extra(python: Path, folder: Path) -> None:
     run(python, "-c", code, cwd=folder, status=1, prints="pip install obstore")
 
 
-def check_library(python: Path, folder: Path) -> None:
-    """Run the installed library: its public names, a node, the README and the tutorial."""
+def check_library(python: Path, wire_dump: Path, folder: Path) -> None:
+    """Run the installed library: its public names, a node, the README and the tutorials."""
     run(python, "-c", IMPORTS, cwd=folder)
     run(python.with_name("casty"), "--version", cwd=folder, prints=f"{__version__} (accelerator active)")
     # This command imports rich before it finds that the file is missing.
     run(python.with_name("casty"), "backup", "verify", "missing", cwd=folder, status=78, prints="missing")
     check_missing_extra(python, folder)
-    for name in ("node", "readme", "tutorial"):
+    for name in ("node", "readme", "first", "second"):
         (folder / name).mkdir()
     check_node(python, folder / "node")
     check_readme(python, folder / "readme")
-    follow(python.parent, folder / "tutorial")
+    follow_first(python.parent, wire_dump, folder / "first")
+    follow_second(python.parent, folder / "second")
 
 
 def check_suite(python: Path, casty: Path, folder: Path) -> None:
@@ -264,7 +265,7 @@ def main() -> int:
         run(*pip, "install", "--no-compile", library_wheel, cwd=library)
         run(*pip, "--python", suite_python, "install", "--no-compile", suite_wheel, cwd=suite)
 
-        check_library(library_python, library)
+        check_library(library_python, suite_python.with_name("casty-wire-dump"), library)
         check_pure_wheels(library_wheel, library_python, library)
         check_suite(suite_python, library_python.with_name("casty"), suite)
         for wheel in (library_wheel, suite_wheel):

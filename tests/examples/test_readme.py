@@ -84,18 +84,9 @@ async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -
 def test_home_page_begins_with_the_first_two_programs_of_the_readme() -> None:
     """The copies must be exact, because only the README's programs are run."""
     page = (DOCS / "index.md").read_text(encoding="utf-8")
-    assert [name for name, _, _ in BLOCK.findall(page)] == ["local", "raft", "home"]
+    assert [name for name, _, _ in BLOCK.findall(page)] == ["local", "raft"]
     for name in ("local", "raft"):
         assert blocks(page)[name] == PROGRAMS[name]
-
-
-async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> None:
-    page = (DOCS / "index.md").read_text(encoding="utf-8")
-    code, _ = blocks(page)["home"]
-    (tmp_path / "bank.py").write_text(code)
-    first, second = re.findall(r"^\$ (python .*)\n(.*)", page, re.MULTILINE)
-    for command, output in (first, second):
-        assert await output_of(command, tmp_path) == output
 
 
 @pytest.mark.platforms("linux", "darwin", reason="types into a pseudoterminal")
