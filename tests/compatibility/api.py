@@ -250,6 +250,8 @@ def _allowed_names(changelog: str, since: Minor, current: Minor, *, is_provision
     breaking: list[set[str]] = []
     for_safety: list[set[str]] = []
     for release, entry in _sections(changelog, "##"):
+        if release == "Earlier releases":
+            continue  # this summary names no version, and lists no changes of the API
         is_patch = re.match(r"\d+\.\d+\.[1-9]", release) is not None
         is_later = release == "Unreleased" or _minor(release) > since
         if is_later or (is_patch and _minor(release) == since):
