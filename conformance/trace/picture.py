@@ -146,7 +146,10 @@ class _Drawing:
         return _rect(role, x - width / 2, start, width, max(0, end - start))
 
     def _row(self, row: Row, y: int) -> Iterator[str]:
-        yield _text("time", _GUTTER - 12, y + 4, f"{row.time - self._time_origin:.3f}")
+        # A trace file stores microseconds. Without the same rounding here, a diagram drawn from memory could
+        # show a frame one millisecond apart from the report, which is made from the file.
+        stored_time = round(row.time, 6)
+        yield _text("time", _GUTTER - 12, y + 4, f"{stored_time - self._time_origin:.3f}")
         match row:
             case Arrow():
                 yield from self._arrow(row, y)

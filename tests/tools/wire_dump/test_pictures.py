@@ -123,6 +123,13 @@ def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
     assert not re.search(r'(?:src|href)\s*=\s*"|url\(|@import', text)
 
 
+def test_picture_shows_the_same_time_before_and_after_a_trace_is_stored() -> None:
+    """A trace file rounds each time to microseconds, which must not change the millisecond that is shown."""
+    in_memory = build_timeline([Marked(0.0964998, None, "partition", "n1 | n2")])
+    stored = build_timeline([Marked(0.0965, None, "partition", "n1 | n2")])
+    assert svg(in_memory, time_origin=0.0) == svg(stored, time_origin=0.0)
+
+
 def test_faults_are_drawn_by_their_effects() -> None:
     """A dropped frame is drawn with a cross, a partition as a rule, and a paused node in its own style."""
     timeline = build_timeline(hostile_trace())
