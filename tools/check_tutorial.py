@@ -103,7 +103,10 @@ class Terminals(ExitStack):
 
 
 def with_ports(page: str, first: int, shown_first: int) -> str:
-    """Replace three consecutive ports in a page, beginning with `shown_first`, with those from `first` on."""
+    """Return a tutorial's text with free ports in place of the three consecutive ports that it shows.
+
+    `shown_first` is the lowest port in the text, and `first` is the lowest of the three free ports.
+    """
     for offset in range(3):
         page = re.sub(rf"\b{shown_first + offset}\b", str(first + offset), page)
     return page

@@ -43,7 +43,10 @@ class FailureObserver(Protocol):
         """Called when a non-replicated actor raises an exception and no caller is waiting for a reply."""
 
     def ask_failed(self, error: ActorFailedError) -> None:
-        """Called with the error for the caller of a non-replicated actor. The error's cause is never sent."""
+        """Called on a non-replicated actor's node when the actor fails while handling an `ask`.
+
+        `error` is what the asker will get. Its cause, the actor's own exception, does not cross the network.
+        """
 
     def transaction_raised(self, address: str, summary: str, error: BaseException) -> None:
         """Called when a replicated actor raises an exception, which a caller may still receive."""

@@ -73,7 +73,10 @@ async def set_up(system: DistributedActorSystem) -> None:
 
 
 async def test_an_actor_survives_calls_that_fail_for_want_of_a_leader(cluster: Cluster) -> None:
-    """[ACTOR-20] The asker cannot tell what the actor did before the call, so the effect is "maybe"."""
+    """[ACTOR-20] An actor keeps running after its append or read barrier fails in a cluster without a leader.
+
+    Its asker gets an error with the effect "maybe", because the handler may already have changed state.
+    """
     desk = (await cluster.start(3, set_up)).ref("desk", Desk, node="n1")
     cluster.partition(["n1"], ["n2"], ["n3"])
     for message in ("12A", "read"):

@@ -315,7 +315,10 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
 
 
 def test_a_non_member_forgets_no_member_until_it_has_found_one_again() -> None:
-    """[ACTOR-137], PEER-2: The node's seeds may be gone for good."""
+    """[ACTOR-137], PEER-2: A non-member that is cut off keeps the addresses of all members.
+
+    Its seeds may no longer exist, so these addresses can be its only way back into the cluster.
+    """
     known = book(ONE)
     known.record_hello(A, TWO, member=True, now=0.0)
     later = 2 * FORGET_PEER_AFTER

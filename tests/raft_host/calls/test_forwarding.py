@@ -331,7 +331,10 @@ async def test_the_leader_appends_only_commands_that_it_can_decode() -> None:
 
 @pytest.mark.extended
 async def test_an_overloaded_member_refuses_the_excess_and_commits_the_rest(cluster: Cluster) -> None:
-    """[ACTOR-36] With a round trip of 200 ms, a member can forward only 320 of these 400 commands a second."""
+    """[ACTOR-36] A member refuses the commands that it cannot forward in time, and the others commit.
+
+    The test submits 400 commands a second. With a round trip of 200 ms, the member can forward only 320.
+    """
     logs = Logs(cluster)
     await logs.start()
     cluster.computers.network.quality = Quality(latency=(0.1, 0.1), window=4 << 20)
