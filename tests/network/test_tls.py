@@ -97,14 +97,21 @@ async def test_a_slow_reader_shows_progress_long_before_it_has_read_a_mebibyte(
 async def test_a_closing_connection_sends_its_backlog_for_a_limited_time(
     peer_reads: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ERROR-2: The last frames arrive, unless the peer does not read them."""
+    """ERROR-2: The last frames arrive, unless the peer does not read them.
+
+    They arrive even if the node had stopped reading, and the peer has sent more data since.
+    """
     monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", BOUND if peer_reads else 0.01)
+    monkeypatch.setattr("casty.network.connection.KERNEL_BACKLOG_BYTES", 4096)
     tls = ca.issue("a")
     async with client(tls=tls) as a, peer_of(a, tls=unverified_context(tls)) as peer:
         connection = accepted(a, "peer")
+        # With a small kernel buffer, the end of the backlog is still in the process when TLS shuts down.
+        peer.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         if not peer_reads:
             peer.stop_reading()
         connection.send(frame(p.ASK_RES, "", {"id": 1, "value": bytes(12 << 20)}))
+        peer.say(p.PING, "", {"id": 1, "pong": False})
         connection.close()
         if peer_reads:
             assert len((await peer.answer(1)).payload["value"]) == 12 << 20
