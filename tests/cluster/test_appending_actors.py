@@ -89,7 +89,7 @@ async def test_an_actor_survives_calls_that_fail_for_want_of_a_leader(cluster: C
 
 @pytest.mark.parametrize("kind", ["restart", "singleton", "distributed"])
 async def test_an_actor_that_would_be_replaced_is_replaced(cluster: Cluster, kind: str) -> None:
-    """[ACTOR-20] Such an actor may rely on its next instance to reload its state."""
+    """[ACTOR-20] An actor that Casty would replace may rely on its next instance to reload its state."""
 
     async def set_up_desks(system: DistributedActorSystem) -> None:
         system.set_apply_callback(book)
@@ -157,7 +157,7 @@ class Deciding(Raising):
 async def test_an_actor_survives_only_the_failure_of_the_other_side(
     actor: type[Raising], message: Exception | str, survives: bool
 ) -> None:
-    """[ACTOR-20]"""
+    """[ACTOR-20] An actor survives a call whose receiver failed, but not its own mistake or a lost lease."""
     async with ActorSystem() as system:
         ref = await system.spawn(actor)
         await ref.send(message)

@@ -90,11 +90,11 @@ class Errand(Workflow[str | int, object]):
         return result
 
 
-def setup(system: DistributedActorSystem, name: str = "errand") -> None:
-    Errand.declare(system, name)
+def setup(system: DistributedActorSystem) -> None:
+    Errand.declare(system, "errand")
 
 
-async def start(system: Client | DistributedActorSystem, name: str = "errand") -> None:
+async def start(system: Client | DistributedActorSystem) -> None:
     """Start every instance, and let it run until it waits or ends."""
 
     async def fetch(job: Fetch, ctx: JobContext) -> str:
@@ -106,11 +106,11 @@ async def start(system: Client | DistributedActorSystem, name: str = "errand") -
 
     system.worker(Fetch, fetch)
     for key in [*RESULTS, "failed"]:
-        await system.ref(f"{name}/{key}").ask("early")
+        await system.ref(f"errand/{key}").ask("early")
     await asyncio.sleep(2)
 
 
-async def finish(system: Client | DistributedActorSystem, name: str = "errand") -> None:
+async def finish(system: Client | DistributedActorSystem) -> None:
     """Let every instance end. Check its outcome, and that no finished job runs again."""
     labels: list[str] = []
 
@@ -119,13 +119,13 @@ async def finish(system: Client | DistributedActorSystem, name: str = "errand") 
         return job.label
 
     system.worker(Fetch, fetch)
-    await system.ref(f"{name}/receive").ask(7)
+    await system.ref("errand/receive").ask(7)
     async with asyncio.timeout(2 * WAIT.total_seconds()):
-        results = {key: await Errand.result_of(system.ref(f"{name}/{key}")) for key in RESULTS}
+        results = {key: await Errand.result_of(system.ref(f"errand/{key}")) for key in RESULTS}
     assert results == RESULTS, results
     assert labels == ["later", "later"], labels
 
-    failed = system.ref(f"{name}/failed", Errand)
+    failed = system.ref("errand/failed", Errand)
     with pytest.raises(JobFailedError, match="refused") as caught:
         await Errand.result_of(failed)
     assert (caught.value.step, caught.value.may_have_acted) == ("fetch", False)

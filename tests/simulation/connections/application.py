@@ -31,7 +31,7 @@ CALLS_PER_BURST: Final = 3
 
 
 @dataclass
-class Installation:
+class NodeConfig:
     """The configuration of a node. Only a restart can change it."""
 
     node_id: str
@@ -48,7 +48,7 @@ class CallMe:
     caller: str
     ref: ActorRef[int]
     boot: int
-    """The position in the history of the boot that has the actor."""
+    """The index in `History.boots` of the process that hosts `ref`."""
     heard_at: float
 
 
@@ -84,7 +84,7 @@ class ReplicatedEcho(ReplicatedActor[str]):
 class Application(Program):
     """One boot of a node. `started` completes when the node has started."""
 
-    def __init__(self, process: Process, node: Installation, history: History, random: Random) -> None:
+    def __init__(self, process: Process, node: NodeConfig, history: History, random: Random) -> None:
         super().__init__(process)
         self.history = history
         self.boot = Boot(node.node_id, node.host.address)

@@ -14,7 +14,7 @@ from casty.testing.sim.computers import Computers
 from casty.testing.sim.network import RETRY_SECONDS_MAX, Quality
 from casty.testing.sim.process import Host, Process
 from casty.testing.virtual_time import SYNC_SECONDS
-from tests.simulation.connections.application import PORT, Application, Installation, ReplicatedEcho
+from tests.simulation.connections.application import PORT, Application, NodeConfig, ReplicatedEcho
 from tests.simulation.connections.checks import find_violations
 from tests.simulation.connections.history import Fault, History
 
@@ -68,7 +68,7 @@ class Scenario(Computers[Application]):
         self._tasks: list[asyncio.Task[None]] = []
         size = random.choice([1, 1, 1, 2, 3, 3])
         self._nodes = [
-            Installation(f"n{position + 1}", position < size, size, self._add_host(), seeds=[])
+            NodeConfig(f"n{position + 1}", position < size, size, self._add_host(), seeds=[])
             for position in range(size + random.choice([1, 2, 2, 3]))
         ]
         self._non_members = self._nodes[size:]
@@ -114,7 +114,7 @@ class Scenario(Computers[Application]):
         self.hosts.append(host)
         return host
 
-    def _start_node(self, node: Installation) -> None:
+    def _start_node(self, node: NodeConfig) -> None:
         """Start a node whose seeds are any one earlier node, and perhaps other nodes or a dead address."""
         random = self._random
         earlier = self._nodes[: self._nodes.index(node)]
@@ -139,7 +139,7 @@ class Scenario(Computers[Application]):
         """The running nodes that have found the cluster."""
         return [each for each in self._running if each.system is not None and each.system.leader_id is not None]
 
-    async def _make_first_calls(self, application: Application, node: Installation) -> None:
+    async def _make_first_calls(self, application: Application, node: NodeConfig) -> None:
         """As soon as a node has started, call the others, and have them call it."""
         await application.started
         boot = application.boot
@@ -166,7 +166,7 @@ class Scenario(Computers[Application]):
 
     # ------------------------------------------------------------------------------------------------- faults
 
-    async def _restart(self, node: Installation, *, moves: bool) -> None:
+    async def _restart(self, node: NodeConfig, *, moves: bool) -> None:
         """Stop a node in one of three ways, and start it again, perhaps on another host or with another id."""
         random = self._random
         # A node that has yet to join would be lost for good if its only seed moved.
