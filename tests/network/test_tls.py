@@ -99,7 +99,7 @@ async def test_a_closing_connection_sends_its_backlog_for_a_limited_time(
 ) -> None:
     """ERROR-2: The last frames arrive, unless the peer does not read them.
 
-    They arrive even if the node had stopped reading, and the peer has sent more data since.
+    They arrive even if the node had left a frame unread because of backpressure.
     """
     monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", BOUND if peer_reads else 0.01)
     monkeypatch.setattr("casty.network.connection.KERNEL_BACKLOG_BYTES", 4096)
