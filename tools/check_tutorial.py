@@ -151,7 +151,10 @@ def follow_first(programs: Path, wire_dump: Path, folder: Path) -> None:
 
 
 def follow_second(programs: Path, folder: Path) -> None:
-    """Run the second tutorial in `folder`. Raise AssertionError if any output differs."""
+    """Run the commands of the tutorial on replicated actors, with `folder` as the working directory.
+
+    Raise AssertionError if their output differs from what the page shows.
+    """
     ports = free_ports()
     port = next(ports)
     http = next(ports)
@@ -189,7 +192,11 @@ def follow_second(programs: Path, folder: Path) -> None:
 
 @program
 def main() -> int:
-    """Check both tutorials. An optional argument names the directory with `python` and Casty's commands."""
+    """Run the manual's two tutorials, and check that their commands print what the pages show.
+
+    An optional command-line argument names the directory that contains `python` and Casty's commands, such as
+    a virtual environment's `bin`. The default is the directory of the running Python.
+    """
     programs = Path(sys.argv[1]) if sys.argv[1:] else Path(sys.executable).parent
     with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as second:
         follow_first(programs, programs / "casty-wire-dump", Path(first))

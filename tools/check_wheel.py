@@ -214,7 +214,7 @@ def check_missing_extra(python: Path, folder: Path) -> None:
 
 
 def check_library(python: Path, wire_dump: Path, folder: Path) -> None:
-    """Run the installed library: its public names, a node, the README and the tutorials."""
+    """Check an installed wheel: import its public names, and run a node, the README and the tutorials."""
     run(python, "-c", IMPORTS, cwd=folder)
     run(python.with_name("casty"), "--version", cwd=folder, prints=f"{__version__} (accelerator active)")
     # This command imports rich before it finds that the file is missing.

@@ -89,7 +89,10 @@ async def test_an_actor_survives_calls_that_fail_for_want_of_a_leader(cluster: C
 
 @pytest.mark.parametrize("kind", ["restart", "singleton", "distributed"])
 async def test_an_actor_that_would_be_replaced_is_replaced(cluster: Cluster, kind: str) -> None:
-    """[ACTOR-20] An actor that Casty would replace may rely on its next instance to reload its state."""
+    """[ACTOR-20] A failed append replaces a singleton, a distributed actor, or an actor with `Restart()`.
+
+    These actors must not resume instead, because they may rely on a new instance to reload their state.
+    """
 
     async def set_up_desks(system: DistributedActorSystem) -> None:
         system.set_apply_callback(book)

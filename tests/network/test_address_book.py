@@ -315,7 +315,7 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
 
 
 def test_a_non_member_forgets_no_member_until_it_has_found_one_again() -> None:
-    """[ACTOR-137], PEER-2: A non-member that is cut off keeps the addresses of all members.
+    """[ACTOR-137], PEER-2: A non-member node that can reach no member keeps every member's address.
 
     Its seeds may no longer exist, so these addresses can be its only way back into the cluster.
     """

@@ -97,9 +97,9 @@ async def test_a_slow_reader_shows_progress_long_before_it_has_read_a_mebibyte(
 async def test_a_closing_connection_sends_its_backlog_for_a_limited_time(
     peer_reads: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ERROR-2: The last frames arrive, unless the peer does not read them.
+    """ERROR-2: A closing TLS connection delivers its queued frames, or gives up if the peer does not read.
 
-    They arrive even if the node had left a frame unread because of backpressure.
+    The frames arrive even if backpressure had kept the node from reading the peer's latest frame.
     """
     monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", BOUND if peer_reads else 0.01)
     monkeypatch.setattr("casty.network.connection.KERNEL_BACKLOG_BYTES", 4096)

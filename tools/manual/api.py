@@ -28,7 +28,7 @@ BLOCK = re.compile(r"^```api\n(.*?)^```$", re.S | re.M)
 """A block in a page that lists the qualified names to document there."""
 
 GROUPED_CLASS = "casty.DistributedActorSystem"
-"""The class whose page lists each of its members by itself, so that they can be grouped by subject."""
+"""The class whose page in the API reference names its methods one by one, to group them by subject."""
 
 
 def _own_bases(cls: type) -> list[type]:
