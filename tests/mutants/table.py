@@ -27,6 +27,7 @@ DEPLOYS: Final = Path(__file__).with_name("deploys.toml")
 GRACEFUL_STOPS: Final = Path(__file__).with_name("graceful_stops.toml")
 BUSY_NODES: Final = Path(__file__).with_name("busy_nodes.toml")
 CONNECTIONS: Final = Path(__file__).with_name("connections.toml")
+REMOTE_REFS: Final = Path(__file__).with_name("remote_refs.toml")
 FORWARDING: Final = Path(__file__).with_name("forwarding.toml")
 LIBRARY_TABLES: Final = (
     SUITE,
@@ -38,6 +39,7 @@ LIBRARY_TABLES: Final = (
     GRACEFUL_STOPS,
     BUSY_NODES,
     CONNECTIONS,
+    REMOTE_REFS,
     FORWARDING,
 )
 """The tables whose mutants edit the library, rather than the tutorial's node."""
