@@ -7,11 +7,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from hashlib import pbkdf2_hmac
+from threading import Thread
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from casty import Actor, ActorSystem, Context, MailboxFullError, Request
+from casty import Actor, ActorSystem, Context, Mailbox, MailboxFullError, Request
 from tests.project.documents import GUIDE, blocks, namespace
 from tests.support import DOCS
 
@@ -75,6 +77,35 @@ async def blocking() -> None:
         assert await (await system.spawn(names["Reports"])).ask(page) == page.read_text()
         hashed = await (await system.spawn(names["Passwords"])).ask("secret", timeout=100)
         assert hashed == pbkdf2_hmac("sha256", b"secret", b"salt", 100_000)
+
+
+@of_block
+async def from_thread() -> None:
+    """Check that a thread's readings arrive in order, although the actor stops while the thread is sending."""
+    readings = [float(celsius) for celsius in range(200)]
+    shown: list[float] = []
+
+    class Display(Actor[float]):
+        mailbox = Mailbox(2)
+
+        async def receive(self, msg: float, ctx: Context[float]) -> None:
+            await asyncio.sleep(0)
+            shown.append(msg)
+
+    def subscribe(topic: str, callback: Callable[[float], None]) -> SimpleNamespace:
+        def publish() -> None:
+            for celsius in readings:
+                callback(celsius)
+
+        publisher = Thread(target=publish)
+        publisher.start()
+        return SimpleNamespace(close=publisher.join)
+
+    names = code("from_thread", subscribe=subscribe)
+    names["Thermometer"].stop_timeout = None
+    async with ActorSystem(shutdown_timeout=None) as system:
+        await system.spawn(names["Thermometer"], await system.spawn(Display))
+    assert shown == readings
 
 
 @of_block
