@@ -1,6 +1,6 @@
-"""Types of the objects that Casty returns. You need to import them only for annotations."""
+"""Types of the objects that Casty returns or accepts. You need to import them only for annotations."""
 
-from casty.actor import Envelope, Supervision
+from casty.actor import Envelope, Question, Supervision
 from casty.client.blocking import BlockingActorRef, BlockingClient, BlockingRef
 from casty.cluster.admin import Member
 from casty.cluster.probe import NodeHealth
@@ -20,5 +20,6 @@ __all__ = [
     "LogPosition",
     "Member",
     "NodeHealth",
+    "Question",
     "Supervision",
 ]
