@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from casty import (
     ActorFailedError,
     ActorNotFoundError,
     ActorStoppedError,
+    ApplicationError,
     AskTimeoutError,
     Context,
     ResultLostError,
@@ -127,3 +129,31 @@ async def test_a_lookup_without_other_nodes_says_so() -> None:
         with pytest.raises(ActorNotFoundError) as absent:
             await a.lookup("x", timeout=0.01)
     assert str(absent.value) == "there is no actor named 'x' here, and no other node is connected, after 0.01 s"
+
+
+class Reason(Enum):
+    SOLD_OUT = 1
+
+
+class RefusedError(ApplicationError):
+    pass
+
+
+class Shop(Actor[str]):
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        raise RefusedError(Reason.SOLD_OUT)
+
+
+async def test_an_application_error_that_loses_its_class_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-77] A non-member node may send only declared classes. The warning names the remedy."""
+    async with client() as hall, client(hall) as buyer:
+        await hall.spawn(Shop, name="shop")
+        shop = await buyer.lookup("shop", Shop)
+        with pytest.raises(ApplicationError) as raised:
+            await shop.ask("tea")
+        assert raised.type is ApplicationError
+        [warning] = logged(caplog)
+        assert "call register_type(tests.remote.test_failures.Reason)" in warning
+        buyer.register_type(Reason)
+        with pytest.raises(RefusedError):
+            await shop.ask("tea")

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, CastyError, UnknownTypeError
+from casty.node.type_warnings import TypeWarnings
 from casty.raft_host.calls.leader_route import LeaderRoute
 from casty.raft_host.calls.log_service import checked
 from casty.replicated.protocol.requests import REPLICAS_SERVICE
@@ -22,8 +23,9 @@ class NameCollisionCache:
     Decoding is synchronous, so a cache miss makes it fail. The client then fetches the entry and retries.
     """
 
-    def __init__(self, leader: LeaderRoute) -> None:
+    def __init__(self, leader: LeaderRoute, warnings: TypeWarnings) -> None:
         self._leader = leader
+        self._warnings = warnings
         self._reported: dict[str, dict[str, Any]] = {}
         """The leader's answer for each type name."""
         self._wanted: str | None = None
@@ -63,8 +65,9 @@ class NameCollisionCache:
             self._wanted = None
             try:
                 return decode()
-            except (CastyError, ApplicationError):
+            except (CastyError, ApplicationError) as error:
                 if not await self.learn():
+                    self._warnings.check_error_class(error)
                     raise
 
     async def learn(self) -> bool:

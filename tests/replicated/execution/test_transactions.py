@@ -258,10 +258,12 @@ async def test_unserializable_application_error_arrives_as_the_base_class(
 
 
 @pytest.mark.extended
-async def test_caller_without_the_error_class_gets_plain_application_error(client: Client) -> None:
-    """[ACTOR-77], VALUE-9: The fallback applies if a stored response outlives its error class, or if the class
-    is
-    a frozen dataclass.
+async def test_caller_without_the_error_class_gets_plain_application_error(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-77], VALUE-9: The fallback applies if a stored response outlives its error class, and is logged.
+
+    An error class cannot be a frozen dataclass.
     """
 
     def refuse(self: Scripted, ctx: Context) -> None:
@@ -278,6 +280,7 @@ async def test_caller_without_the_error_class_gets_plain_application_error(clien
             await client.ref("it").ask(message, idempotency_key="k")
         assert caught.typename == name
         kinds[0].__qualname__ = "NewError"
+    assert "the class of an actor's ApplicationError was dropped" in caplog.text
     with pytest.raises(TypeError, match="must not be frozen"):
         FrozenError()
 
