@@ -1,10 +1,10 @@
-"""Helpers for completing futures that may already have been canceled or timed out."""
+"""Helpers for completing futures that may already be done, and for ending calls that have failed."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 
 def resolve[T](future: asyncio.Future[T], result: T) -> None:
@@ -29,6 +29,16 @@ def settle(key: object, outcome: object) -> None:
         fail(future, outcome)
     else:
         future.set_result(outcome)
+
+
+async def raise_after_yield(error: Exception) -> NoReturn:
+    """Let other tasks run, and then raise `error`. Use this wherever a public call fails without waiting.
+
+    Otherwise, a caller that retries without sleeping would block the event loop, and with it the tasks that
+    could remove the cause of the error (ACTOR-4).
+    """
+    await asyncio.sleep(0)
+    raise error
 
 
 async def result_or_error[T](work: Callable[[], Awaitable[T]]) -> T | Exception:

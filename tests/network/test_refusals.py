@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, HandshakeError, SystemStoppedError
+from casty import DistributedActorSystem, HandshakeError, NotExecutedError, SystemStoppedError
 from casty.base import _protocol as p
 from casty.network.handshake import TEXT_MAX, Refusals
 from casty.node.address import Address
@@ -127,6 +127,17 @@ async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
         peer.send(peer.hello(cluster="other"))
         with pytest.raises(HandshakeError, match="node peer belongs to cluster 'other', node n to 'test "):
             await within(waiting)
+
+
+async def test_calls_that_need_a_leader_say_why_the_cluster_has_not_formed() -> None:
+    async with node(node_id="n1") as alone:
+        for call in (
+            alone.append_command("x", forward=True),
+            alone.read_barrier(),
+            alone.ref("account/1").ask("x"),
+        ):
+            with pytest.raises(NotExecutedError, match=r"has not formed: 1 of 3 members is connected \(n1\)"):
+                await call
 
 
 async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
