@@ -44,6 +44,21 @@ async def test_a_remote_ref_is_used_like_a_local_one() -> None:
         assert remote != await b.spawn(Counter, name="counter")
 
 
+async def test_stop_accepts_any_ref_to_an_actor_of_its_own_node() -> None:
+    """[ACTOR-22] A ref that is made or received while its actor is not running is a `RemoteRef`."""
+    async with pair() as (a, b):
+        early = a.ref("counter", node="a")
+        await a.stop(early)
+        await a.spawn(Counter, name="counter")
+        other = await b.spawn(Counter, name="counter")
+        with pytest.raises(ValueError, match="does not belong to this system"):
+            await b.stop(early)
+        await a.stop(early)
+        with pytest.raises(ActorNotFoundError):
+            await early.ask(Total())
+        assert await other.ask(Total()) == 0
+
+
 async def test_refs_to_the_receiving_node_become_local() -> None:
     """VALUE-5: A ref that returns to its actor's node, in a message or a reply, becomes the local ref again."""
     async with pair() as (a, b):
