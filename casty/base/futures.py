@@ -35,7 +35,7 @@ async def raise_after_yield(error: Exception) -> NoReturn:
     """Let other tasks run, and then raise `error`. Use this wherever a public call fails without waiting.
 
     Otherwise, a caller that retries without sleeping would block the event loop, and with it the tasks that
-    could remove the cause of the error (ACTOR-4).
+    could remove the cause of the error (ACTOR-4). For a send that becomes a dead letter, use `Host.drop`.
     """
     await asyncio.sleep(0)
     raise error

@@ -64,8 +64,10 @@ async def test_a_remote_caller_gets_a_value_as_it_was_when_the_thread_replied() 
         async def receive(self, msg: int, ctx: Context[int]) -> None:
             def flush() -> None:
                 batch = [msg]
-                ctx.reply({"batch": batch, "from": ctx.self_ref})
+                buffer = bytearray(b"first")
+                ctx.reply({"batch": batch, "data": memoryview(buffer), "from": ctx.self_ref})
                 batch.clear()
+                buffer[:] = b"later"
 
             in_thread(flush)
 
@@ -73,7 +75,7 @@ async def test_a_remote_caller_gets_a_value_as_it_was_when_the_thread_replied() 
         local = await a.spawn(Readings, name="readings")
         remote = await b.lookup("readings", Readings)
         replies = await asyncio.gather(*(remote.ask(number, timeout=None) for number in range(20)))
-        assert replies == [{"batch": [number], "from": local} for number in range(20)]
+        assert replies == [{"batch": [number], "data": b"first", "from": local} for number in range(20)]
 
 
 async def test_a_thread_starts_timers_cancels_them_and_stops_the_actor() -> None:
