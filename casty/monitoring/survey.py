@@ -60,8 +60,9 @@ async def ask_with_retry(
 
     Only a node with the role member is asked, because the report repeats its answer (spec HELLO-17).
 
-    Even a connection to a healthy node can close. If a seed address differs from the node's advertised
-    address, both are dialed and the second connection replaces the first (spec PEER-7).
+    The retry is for nodes that ignore spec PEER-24, such as Casty 1.7, and can go with `Mesh._drop_alias`.
+    If a seed differs from such a node's advertised address, both are dialed, and the node closes the first
+    connection (spec PEER-7).
     """
     loop = asyncio.get_running_loop()
     end = math.inf

@@ -76,6 +76,7 @@ HELLO = Group(
         hello("HELLO-LONGEST-ID", "64 bytes, every kind of character", "HELLO-5", name="aZ09._:-" * 8),
         hello("HELLO-UNKNOWN-FIELD", "A later version's field", "PAYLOAD-1", zone="eu", canonical=False),
         hello("HELLO-EMPTY-CLUSTER", "The cluster name may be any str", "HELLO-4", cluster=""),
+        hello("HELLO-TENTATIVE", "A dialer that can confirm its connection", "PEER-24", tentative=True),
         hello("HELLO-REVISION", "A member with a data directory", "HELLO-10", revision=4711),
         hello(
             "HELLO-BOOTS",
