@@ -24,7 +24,7 @@ for seed in {seeds}:
 """
 
 MUTANTS: Final = [
-    pytest.param(table.stem, seeds_max, mutant, id=mutant.name)
+    pytest.param(table.stem, seeds_max, mutant, id=f"{table.stem}: {mutant.name}")
     for table, seeds_max in ((GRACEFUL_STOPS, 40), (BUSY_NODES, 200), (CONNECTIONS, 200), (REMOTE_REFS, 40))
     for mutant in load(table)
 ]

@@ -15,10 +15,13 @@ DETECTION_SECONDS: Final = p.PING_DEAD_SECONDS + 1
 SEND_SECONDS_MAX: Final = 2.001
 """How long a `send` may wait for a connection, with a margin for rounding."""
 
+LEADER_LAG_SECONDS_MAX: Final = 1
+"""How long a non-member may take to follow the leader on which the members agree."""
+
 
 def find_violations(history: History) -> list[str]:
     """Run every check, and return the descriptions of all violations."""
-    checks = (check_messages_arrive, check_order, check_sends_return, check_recovery)
+    checks = (check_messages_arrive, check_order, check_sends_return, check_recovery, check_leader_is_followed)
     return [violation for check in checks for violation in check(history)]
 
 
@@ -36,19 +39,11 @@ def is_guaranteed(history: History, call: Call) -> bool:
     nodes = [call.sender, call.receiver]
     until = call.began_at + CALL_SECONDS
     if call.heard_at is not None:
-        return _are_undisturbed(history, nodes, call.heard_at, until)
+        return history.are_undisturbed(nodes, call.heard_at, until)
     if call.receiver not in call.sender.known_to_seeds:
         return False
     since = call.sender.started_at - DETECTION_SECONDS
-    return _are_undisturbed(history, nodes + call.sender.seeds, since, until)
-
-
-def _are_undisturbed(history: History, nodes: list[Boot], since: float, until: float) -> bool:
-    """Return whether some nodes kept running, and no fault touched them or their links, in a period."""
-    if any(node.stopped_at <= until for node in nodes):
-        return False
-    hosts = {node.host for node in nodes}
-    return not any(fault.touches(hosts, since, until) for fault in history.faults)
+    return history.are_undisturbed(nodes + call.sender.seeds, since, until)
 
 
 def check_order(history: History) -> Iterator[str]:
@@ -66,7 +61,7 @@ def check_sends_return(history: History) -> Iterator[str]:
     for call in history.calls:
         deadline = call.began_at + SEND_SECONDS_MAX
         is_late = call.verb == "send" and call.returned_at > deadline
-        if is_late and _are_undisturbed(history, [call.sender], call.began_at, deadline):
+        if is_late and history.are_undisturbed([call.sender], call.began_at, deadline):
             yield f"the {call} returned only at {call.returned_at:.3f} s"
 
 
@@ -74,3 +69,13 @@ def check_recovery(history: History) -> Iterator[str]:
     """Every feature works between all running nodes once they have had time to reconnect (ACTOR-137)."""
     for failure in history.failures_after_recovery:
         yield f"the cluster did not recover: {failure}"
+
+
+def check_leader_is_followed(history: History) -> Iterator[str]:
+    """A non-member follows the leader within a second, once the members that it can reach agree on one."""
+    for lag in history.leader_lags:
+        if lag.ended_at - lag.began_at > LEADER_LAG_SECONDS_MAX:
+            yield (
+                f"{lag.node} followed {lag.followed or 'no leader'} from {lag.began_at:.2f} s to "
+                f"{lag.ended_at:.2f} s, although the members agreed on {lag.leader}"
+            )

@@ -62,6 +62,18 @@ class Call:
 
 
 @dataclass
+class LeaderLag:
+    """A period in which a non-member did not follow the leader on which the members agreed."""
+
+    node: Boot
+    leader: Boot
+    followed: str | None
+    """The id of the leader that the non-member followed when the period began."""
+    began_at: float
+    ended_at: float
+
+
+@dataclass
 class History:
     """The record of one run. A boot's or call's position in its list identifies it in messages."""
 
@@ -71,3 +83,11 @@ class History:
     handled: list[int] = field(default_factory=list[int])
     """The positions of the calls whose messages were handled, in the order of handling."""
     failures_after_recovery: list[str] = field(default_factory=list[str])
+    leader_lags: list[LeaderLag] = field(default_factory=list[LeaderLag])
+
+    def are_undisturbed(self, nodes: list[Boot], since: float, until: float) -> bool:
+        """Return whether some nodes kept running, and no fault touched them or their links, in a period."""
+        if any(node.stopped_at <= until for node in nodes):
+            return False
+        hosts = {node.host for node in nodes}
+        return not any(fault.touches(hosts, since, until) for fault in self.faults)
