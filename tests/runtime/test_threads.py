@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorSystem, Context
+from casty import Actor, ActorSystem, ApplicationError, Context
 from tests.cluster.harness import pair, until
 
 pytestmark = pytest.mark.real_time
@@ -55,6 +55,18 @@ async def test_a_reply_from_a_thread_wins_against_a_later_reply_and_stop(*, is_d
             await until(lambda: contexts)
             reply_twice_and_stop(contexts[0])
         assert await ask == "first"
+
+
+async def test_a_reply_from_a_thread_wins_against_a_later_exception() -> None:
+    """[ACTOR-34] The reply has not reached the event loop yet when the handler raises."""
+
+    def reply_and_raise(ctx: Context[Any]) -> None:
+        in_thread(lambda: ctx.reply("done"))
+        raise ApplicationError("the cleanup failed")
+
+    async with ActorSystem() as system:
+        runner = await system.spawn(Runner, list[object]())
+        assert await runner.ask(reply_and_raise) == "done"
 
 
 async def test_a_remote_caller_gets_a_value_as_it_was_when_the_thread_replied() -> None:
