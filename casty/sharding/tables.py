@@ -36,11 +36,12 @@ class TableClient:
 
     def __init__(self, actors: ActorClient) -> None:
         self._actors = actors
+        self.leader = actors.route.leader
 
     @property
     def cluster_id(self) -> ClusterId | None:
         """The id of the cluster whose shard tables this node reads. A restore changes it."""
-        return self._actors.route.leader.bound_cluster_id
+        return self.leader.bound_cluster_id
 
     async def read(self, name: str, known: bytes | None) -> tuple[bytes | None, ShardTable | None]:
         """Return the version and contents of the table of which node owns each shard of the actor type `name`.
@@ -98,7 +99,7 @@ class TableCopy:
         self.error: CastyError | None = None
         """Why the latest read showed that calls cannot succeed, if it did."""
         self._node = node
-        self._client = client
+        self.client = client
         self._listeners: list[Callable[[], None]] = []
         self._should_reread = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -147,7 +148,7 @@ class TableCopy:
         while True:
             self._should_reread.clear()
             try:
-                version, table = await self._client.read(self.name, version)
+                version, table = await self.client.read(self.name, version)
             except (StorageError, SystemStoppedError) as error:
                 self._publish(
                     None, SystemStoppedError(f"this node no longer takes part in the cluster: {error}")

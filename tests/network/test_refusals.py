@@ -7,10 +7,17 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, HandshakeError, NotExecutedError, SystemStoppedError
+from casty import (
+    ActorNotFoundError,
+    DistributedActorSystem,
+    HandshakeError,
+    NotExecutedError,
+    SystemStoppedError,
+)
 from casty.base import _protocol as p
 from casty.network.handshake import TEXT_MAX, Refusals
 from casty.node.address import Address
+from tests.cluster.calls.targets import Echo
 from tests.cluster.harness import BOUND, client, node, until, within
 from tests.network.inside import mesh_of
 from tests.raft_host.inside import raft_host_of
@@ -130,14 +137,19 @@ async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
 
 
 async def test_calls_that_need_a_leader_say_why_the_cluster_has_not_formed() -> None:
+    reason = r"has not formed: 1 of 3 members is connected \(n1\)"
     async with node(node_id="n1") as alone:
+        alone.distribute("room", Echo)
         for call in (
             alone.append_command("x", forward=True),
             alone.read_barrier(),
             alone.ref("account/1").ask("x"),
+            alone.ref("room/1", Echo).ask("x"),
         ):
-            with pytest.raises(NotExecutedError, match=r"has not formed: 1 of 3 members is connected \(n1\)"):
+            with pytest.raises(NotExecutedError, match=reason):
                 await call
+        with pytest.raises(ActorNotFoundError, match=reason):
+            await alone.singleton("one", Echo).ask("x")
 
 
 async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
