@@ -173,6 +173,7 @@ def _hello(message: Message) -> Iterable[str]:
     yield f"address={escaped(message['address'])}"
     yield "light" * (message.get("light") is True)
     yield "client" * (message.get("member") is False)
+    yield "tentative" * (message.get("tentative") is True)
     for name in ("store_id", "boot_id", "cluster_id"):
         if name in message.fields:
             yield f"{name.removesuffix('_id')}={id_text(message[name])}"
