@@ -37,6 +37,11 @@ def answer(node: str, seq: int, *, term: int = 1) -> bytes:
     return encode(message("APPEND_ENTRIES_RES", node, term=term, seq=seq, **fields)).encode()
 
 
+def keep_alive(*, pong: bool) -> bytes:
+    """Encode the ping of an idle connection, or its pong. All of these have the id 0."""
+    return encode(message("PING", "", id=0, pong=pong)).encode()
+
+
 def vote_request(node: str, seq: int, *, term: int) -> bytes:
     """Encode a RequestVote request from a candidate with an empty log."""
     fields = {"last_log_index": 0, "last_log_term": 0, "formation": False, "members": [Server(node, bytes(16))]}

@@ -19,7 +19,7 @@ from tests.support import seeds
 from tests.tools.wire_dump.imperfect_captures import Capture, Faults, Network, with_binary_messages
 from tests.tools.wire_dump.packets import Packet, TcpBuilder, frame_events, frames, ipv4, pcap, segment
 from tests.tools.wire_dump.running import Tool
-from tests.tools.wire_dump.samples import DATA, answer, heartbeat, vote_request
+from tests.tools.wire_dump.samples import DATA, answer, heartbeat, keep_alive, vote_request
 from wire_dump.read.events import records
 from wire_dump.read.frame_search import CHAIN
 
@@ -163,3 +163,17 @@ def test_response_is_matched_with_a_request_that_waited_behind_a_gap(tool: Tool)
     [row] = [line for line in result.lines if line.startswith("APPEND_ENTRIES_REQ →")]
     count, *_, longest = row.split()[3:]
     assert (int(count), float(longest)) == (5, 1.0)
+
+
+@pytest.mark.parametrize("has_start", [True, False])
+def test_keep_alive_ping_is_not_matched_with_a_later_pong(tool: Tool, has_start: bool) -> None:
+    """Without the start of a connection, the first frames of each direction are read late, and out of turn."""
+    tcp = TcpBuilder().greet() if has_start else TcpBuilder()
+    ping = keep_alive(pong=False)
+    pong = keep_alive(pong=True)
+    tcp.send(ping).send(pong, back=True)
+    for _ in range(2 * CHAIN):  # Both ends ping at once, and each pong follows its ping by at most 2 ms.
+        tcp.later(1).send(ping).send(ping, back=True).send(pong, back=True).send(pong)
+    found = json.loads(tool("stats", tcp.file(), "-o", "json").out)
+    assert found["latencies"]["PING"]["most"] == pytest.approx(0.002)
+    assert found["unanswered"] == 0

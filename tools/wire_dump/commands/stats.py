@@ -6,7 +6,7 @@ import argparse
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from math import log
+from math import inf, log
 from typing import Any, Final
 
 from conformance import _protocol as p
@@ -137,8 +137,13 @@ class Totals:
             self._response((event.connection, event.target, kind, key), event.time)
 
     def _request(self, exchange: _Exchange, time: float) -> None:
-        answered_at = self._early_responses.pop(exchange, None)
-        if answered_at is not None:
+        _, _, response_type, _ = exchange
+        if response_type == p.PING:
+            # Keep-alive pings share one id, so a pong that was read earlier may belong to any later ping.
+            # It shows that this ping was answered, but not how soon.
+            if self._early_responses.get(exchange, -inf) >= time:
+                return
+        elif (answered_at := self._early_responses.pop(exchange, None)) is not None:
             self._add_latency(exchange, answered_at - time)
             return
         self._in_flight[exchange] = time
