@@ -17,6 +17,8 @@ from pathlib import Path
 
 IO_URING_SETUP = 425
 IO_URING_ENTER = 426
+ASYNCHRONOUS_IO_CALLS = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}
+"""The numbers of io_setup, io_submit and io_getevents, by architecture."""
 
 
 @contextmanager
@@ -85,6 +87,47 @@ def o_dsync_on_another_file(path: Path, data: bytes) -> None:
 @cache
 def _open_forever(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+
+
+def io_submit(path: Path, data: bytes) -> None:
+    """Write with Linux asynchronous I/O and RWF_DSYNC."""
+    with _opened(path, len(data)) as descriptor:
+        _submit_write(descriptor, data)
+
+
+def io_submit_beside_o_dsync(path: Path, data: bytes) -> None:
+    """Also keep a file open with O_DSYNC, so that strace selects calls by their file and omits io_submit."""
+    _open_forever(path.with_name("other"))
+    io_submit(path, data)
+
+
+def io_submit_elsewhere(path: Path, data: bytes) -> None:
+    """Use Linux asynchronous I/O outside the data directory, but never sync the state."""
+    _submit_write(_open_forever(path.parent.with_name("elsewhere")), data)
+    no_sync(path, data)
+
+
+def _submit_write(descriptor: int, data: bytes) -> None:
+    """Write `data` durably at offset 0, and wait for that. See io_submit(2) for the layout."""
+    _, submit, get_events = ASYNCHRONOUS_IO_CALLS[os.uname().machine]
+    dsync_flag = 2
+    write_command = 1
+    buffer = ctypes.create_string_buffer(data)
+    fields = (dsync_flag, write_command, descriptor, ctypes.addressof(buffer), len(data))
+    request = ctypes.create_string_buffer(struct.pack("=12xIH2xIQQ24x", *fields))
+    syscall = ctypes.CDLL(None).syscall
+    one = ctypes.c_long(1)
+    assert syscall(submit, _shared_context(), one, ctypes.byref(ctypes.pointer(request))) == 1
+    assert syscall(get_events, _shared_context(), one, one, ctypes.create_string_buffer(32), None) == 1
+
+
+@cache
+def _shared_context() -> ctypes.c_ulong:
+    """Return the process's context for Linux asynchronous I/O."""
+    setup, _, _ = ASYNCHRONOUS_IO_CALLS[os.uname().machine]
+    context = ctypes.c_ulong()
+    assert ctypes.CDLL(None).syscall(setup, 1, ctypes.byref(context)) == 0
+    return context
 
 
 def io_uring(path: Path, data: bytes) -> None:

@@ -136,6 +136,15 @@ def test_power_cut_analysis_is_unsupported_for_mmap_writes(tmp_path: Path) -> No
         assert remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED.replace(old, new), *syncs)
 
 
+def test_power_cut_analysis_is_unsupported_only_if_io_submit_changes_a_data_file(tmp_path: Path) -> None:
+    submitted = "io_submit(0x7f00, 1, [{aio_lio_opcode=IOCB_CMD_PWRITE, aio_fildes=5<~/data/a.tmp>}]) = 1"
+    for command in ("PWRITE", "PWRITEV", "FSYNC", "FDSYNC"):
+        with pytest.raises(Unsupported, match="asynchronous I/O"):
+            remains_of(tmp_path, *CREATED, OPENED, WRITTEN, submitted.replace("PWRITE", command))
+    for old, new in (("PWRITE", "PREAD"), ("~/data", "~/other")):
+        assert remains_of(tmp_path, *CREATED, OPENED, WRITTEN, submitted.replace(old, new))
+
+
 @pytest.mark.parametrize(
     ("call", "is_sync"),
     [

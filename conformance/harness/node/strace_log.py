@@ -16,9 +16,12 @@ DESCRIPTOR: Final = re.compile(r"(\d+)<([^>]*)>")
 """A file descriptor, followed by its path."""
 STRING: Final = re.compile(r'"([^"\\]*(?:\\.[^"\\]*)*)"')
 """A quoted argument, such as a path or the data of a write."""
+ASYNCHRONOUS_WRITES: Final = "the node writes with Linux asynchronous I/O, which the suite cannot follow"
+"""Why a case is UNSUPPORTED if `submitted_writes` finds a file in the node's data directory."""
 
 _LINE: Final = re.compile(rb"(\d+) +(?:<\.\.\. )?(\w+)(\(| resumed>)")
 _INTERRUPTIONS: Final = (b"<unfinished ...>", b"<detached ...>")
+_SUBMITTED_WRITE: Final = re.compile(r"IOCB_CMD_(?:PWRITEV?|FD?SYNC), [^}]*?aio_fildes=\d+<([^>]*)>")
 _SYNCHRONOUS_FLAG: Final = re.compile(r"\b(?:O|RWF)_D?SYNC\b")
 
 
@@ -82,6 +85,11 @@ def has_synchronous_flag(arguments: str) -> bool:
     """Return whether the arguments of an open or a write have O_SYNC, O_DSYNC, RWF_SYNC or RWF_DSYNC."""
     after_strings = arguments.rpartition('"')[2]  # A path or the data could contain the name of a flag.
     return _SYNCHRONOUS_FLAG.search(after_strings) is not None
+
+
+def submitted_writes(arguments: str) -> list[Path]:
+    """Return the files that the arguments of an io_submit call ask the kernel to write or sync."""
+    return [Path(unescape_path(path)) for path in _SUBMITTED_WRITE.findall(arguments)]
 
 
 def unescape(literal: str) -> bytes:

@@ -25,13 +25,22 @@ import psutil
 
 from conformance.harness.node.disk import has_mapped, io_uring_descriptors, traced
 from conformance.harness.node.node import Node
-from conformance.harness.node.strace_log import WRITES, Call, has_synchronous_flag, read_calls
+from conformance.harness.node.strace_log import (
+    ASYNCHRONOUS_WRITES,
+    WRITES,
+    Call,
+    has_synchronous_flag,
+    read_calls,
+    submitted_writes,
+)
 from conformance.outcome import ExpectationFailed, Unsupported
 
 SYNCS: Final = "fsync,fdatasync,sync_file_range,msync,sync,syncfs"
 """System calls with which a node waits for its disk, other than synchronous writes."""
 _OPENS: Final = "open,openat,openat2"
 _ASYNCHRONOUS_IO: Final = "io_submit"
+_ASYNCHRONOUS_IO_MAPPING: Final = "/[aio]"
+"""The name of the memory mapping that a process has once it has set up Linux asynchronous I/O."""
 _POLL_SECONDS: Final = 0.01
 _LATE_SYNC_SECONDS: Final = 5.0
 """How long to wait for a visible sync before concluding that a node syncs in a way that strace misses."""
@@ -75,8 +84,9 @@ class SyncTrace:
         self._is_synchronous_at_start = {file.fd: bool(file.flags & os.O_DSYNC) for file in files}
         self.intercepts_writes = node.intercepts_writes or any(self._is_synchronous_at_start.values())
         self._submissions_at_start = _io_uring_submissions(node)
-        # To intercept writes, strace must select calls by their file, and msync names none.
+        # To intercept writes, strace must select calls by their file, which hides msync and io_submit.
         self._misses_msync = self.intercepts_writes and has_mapped(node)
+        self._misses_io_submit = self.intercepts_writes and has_mapped(node, _ASYNCHRONOUS_IO_MAPPING)
 
     def position(self) -> int:
         """Return the current position in the log. Every call that starts from now on has at least this one."""
@@ -93,6 +103,12 @@ class SyncTrace:
     def is_intercepted(self, call: DiskCall) -> bool:
         """Return whether an injected fault applies to `call`."""
         return self.intercepts_writes or not call.is_write
+
+    def has_asynchronous_writes(self) -> bool:
+        """Return whether the node was seen to write or sync a file in its data directory with io_submit."""
+        submissions = [call for call in read_calls(self._log) if call.name == _ASYNCHRONOUS_IO]
+        paths = [path for call in submissions for path in submitted_writes(call.arguments)]
+        return any(path.is_relative_to(self._folder) for path in paths)
 
     async def wait_for_sync(self, seconds: float, since: int = 0) -> bool:
         """Wait up to `seconds` for a sync to start at the position `since` or later. Return whether one did.
@@ -116,6 +132,8 @@ class SyncTrace:
             MissedSynchronousWrite: The node made a synchronous write that was not intercepted.
             Unsupported: The node may have synced in a way that strace does not show.
         """
+        if self.has_asynchronous_writes():
+            raise Unsupported(ASYNCHRONOUS_WRITES)
         self._check_synchronous_writes(since)
         mechanism = self._hidden_mechanism()
         # Some event loops use io_uring, but not for files. A visible sync shows that, even if it comes late.
@@ -131,8 +149,8 @@ class SyncTrace:
         submissions = _io_uring_submissions(self._node)
         if submissions is None or submissions != self._submissions_at_start:
             return "io_uring"
-        if any(call.name == _ASYNCHRONOUS_IO for call in read_calls(self._log)):
-            return "Linux asynchronous I/O"
+        if self._misses_io_submit:
+            return "both Linux asynchronous I/O and synchronous writes"
         return "both mmap and synchronous writes" if self._misses_msync else ""
 
     def _disk_calls(self) -> Iterator[DiskCall]:
@@ -164,6 +182,7 @@ async def observed(node: Node, fault: str = "") -> AsyncGenerator[SyncTrace]:
         log = Path(file.name)
         trace = SyncTrace(node, log)
         options = ["-s", "0", "-e", f"trace={SYNCS},{WRITES},{_OPENS},{_ASYNCHRONOUS_IO}"]
+        options += ["-e", f"abbrev=!{_ASYNCHRONOUS_IO}"]  # Otherwise, strace omits the files of its requests.
         if fault and trace.intercepts_writes:
             options += ["-e", f"inject={SYNCS},{WRITES}:{fault}", *_only_data_files(node)]
         elif fault:
