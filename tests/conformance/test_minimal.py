@@ -21,6 +21,17 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
     return case_runner([sys.executable, str(FOLDER / "node.py")], tmp_path_factory.mktemp("minimal"))
 
 
+def patched_runner(folder: Path, *patches: tuple[str, str, str]) -> Callable[[str], str]:
+    """Return a case runner for a copy of the node. Each patch is a module, a text in it and its replacement."""
+    modules = dict(MODULES)
+    for name, old, new in patches:
+        assert modules[name].count(old) == 1
+        modules[name] = modules[name].replace(old, new)
+    for name, code in modules.items():
+        (folder / f"{name}.py").write_text(code)
+    return case_runner([sys.executable, str(folder / "node.py")], folder)
+
+
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("id", ["F-01", "F-13", "D-10", "E-02", "E-06", "R-06", "R-22", "R-51", "P-03", "K-06"])
@@ -38,19 +49,37 @@ def test_extension_values_are_required_only_if_declared(is_declared: bool, tmp_p
         ("values", "NESTED: Final = {", "NESTED: Final = set() and {"),
         ("node", ', "extensions"]', ', "extensions"]' if is_declared else "]"),
     ]
-    modules = dict(MODULES)
-    for name, old, new in patches:
-        assert modules[name].count(old) == 1
-        modules[name] = modules[name].replace(old, new)
-    for name, code in modules.items():
-        (tmp_path / f"{name}.py").write_text(code)
-    run = case_runner([sys.executable, str(tmp_path / "node.py")], tmp_path)
+    run = patched_runner(tmp_path, *patches)
 
     for id in ("F-19", "K-22", "M-40", "T-01"):
         excused = "SKIP" if id == "M-40" else "PASS"
         assert run(id).startswith("FAIL" if is_declared else excused), id
     if not is_declared:
         assert [run(id) for id in ("F-01", "F-15", "M-10")] == ["PASS"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.needs("strace")
+def test_unsynced_entry_is_reported_as_a_lost_entry(tmp_path: Path) -> None:
+    """Without its entry, the node is right to vote for an empty log, so that must not count as a torn vote."""
+    run = patched_runner(
+        tmp_path, ("disk", "os.fsync(self.file)", '"entries" in changes or os.fsync(self.file)')
+    )
+    assert re.match(r"FAIL .*n1 to keep the entry \(1, 1\)", run("P-77"))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.needs("proc")
+def test_half_closed_connection_may_linger(tmp_path: Path) -> None:
+    """This copy of the node releases a socket only when its timer aborts the connection, a second later."""
+    half_close = """try:
+            self.writer.write_eof()
+        except OSError:
+            pass
+        self.writer.is_closing = lambda: True"""
+    assert patched_runner(tmp_path, ("wire", "self.writer.close()", half_close))("F-11") == "PASS"
 
 
 def test_minimal_node_depends_only_on_msgpack() -> None:

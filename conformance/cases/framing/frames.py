@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -285,13 +286,14 @@ async def connections_cut_within_a_frame_are_freed(env: CaseEnv) -> None:
         else:
             connection.finish()
             await connection.expect_closed()
-    open_now = most + 1
-    for _ in range(200):
-        await n2.raft.ping()
-        if (open_now := descriptors(scripted.node.process.pid)) <= most:
-            break
-    else:
-        raise ExpectationFailed(f"at most {most} open descriptors", f"{open_now}")
+    # A node may keep a half-closed connection for a while, so that a reset does not destroy its last frame.
+    deadline = env.trace.now() + env.timeout
+    while (open_now := descriptors(scripted.node.process.pid)) > most:
+        if env.trace.now() > deadline:
+            raise ExpectationFailed(
+                f"at most {most} open descriptors within {env.timeout:.1f} s", f"{open_now}"
+            )
+        await asyncio.sleep(0.05)
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
 
 
