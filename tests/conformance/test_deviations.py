@@ -11,6 +11,7 @@ import pytest
 from conformance._rules import RULES
 from conformance.cases import load
 from conformance.harness import setup
+from conformance.harness.connection import field_range
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Outcome, State
 from conformance.report.deviations import STRICTER_CASES, STRICTER_RULES
@@ -159,11 +160,27 @@ def test_only_accepting_too_much_is_proof_of_unsafety(
     assert findings(play(run, tmp_path)) == expected
 
 
-def test_timeout_is_no_proof_of_unsafety(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("field", "expected"), [("value", {"state machine safety": "FAIL"}), ("id", {})])
+def test_false_answer_to_a_client_is_unsafe_but_a_repeated_one_is_not(
+    field: str, expected: dict[str, str], tmp_path: Path
+) -> None:
+    frame = encode(message("ASK_RES", "", id=1, value={"ok": True}))
+    start, end = field_range(frame, field)
+
+    async def run(env: CaseEnv) -> None:
+        raise ExpectationFailed(
+            "one", "other", frame=frame, start=start, end=end, rules=("COMMIT-4",), is_safety_violation=True
+        )
+
+    assert findings(play(run, tmp_path)) == expected
+
+
+@pytest.mark.parametrize("rule", ["COMMIT-1", "COMMIT-4"])
+def test_timeout_is_no_proof_of_unsafety(rule: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ignore_lag(monkeypatch)
 
     async def run(env: CaseEnv) -> None:
-        raise ExpectationFailed("a commit", "nothing", seconds=1, rules=("COMMIT-1",))
+        raise ExpectationFailed("a commit", "nothing", seconds=1, rules=(rule,))
 
     assert findings(play(run, tmp_path)) == {"state machine safety": "INCONCLUSIVE"}
 
