@@ -161,6 +161,27 @@ async def test_a_room_survives_a_graceful_move_and_a_crash(cluster: Cluster) -> 
     assert screen.viewers == 1
 
 
+@pytest.mark.extended
+async def test_a_viewer_accumulates_nothing_during_an_outage(cluster: Cluster) -> None:
+    """[ACTOR-116] It keeps trying to join, and follows the room again once the cluster is back."""
+    system = await cluster.start(3, rooms.setup)
+    await asyncio.sleep(2)
+    screen = await open_screen(system)
+    members = list(cluster.systems)
+    for member in members:
+        await cluster.kill(member)
+    await asyncio.sleep(10)
+    task_count = len(asyncio.all_tasks())
+    await asyncio.sleep(60)
+    assert len(asyncio.all_tasks()) < task_count + 10
+
+    await asyncio.gather(*map(cluster.restart, members))
+    await asyncio.sleep(15)
+    await system.ref("room/lobby", Room).send(Paint("after the outage", 0, RED))
+    await asyncio.sleep(0.1)
+    assert screen.cells[0] == RED
+
+
 async def test_a_fenced_room_stops_without_overwriting_the_checkpoint(cluster: Cluster) -> None:
     """[ACTOR-110] A `Room` actor that has been superseded stops without overwriting its saved drawing board.
 

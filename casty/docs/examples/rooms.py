@@ -192,6 +192,7 @@ class Viewer(Actor[Update | Rejoin]):
         if not isinstance(msg, Rejoin):
             await self.show(msg)
             return
+        ctx.unwatch(self.room)  # during an outage, the previous attempt's watch is still waiting
         ctx.watch(self.room)  # first, so that the room cannot stop unnoticed
         try:
             # One long wait for a failover would hold up this server's shutdown.
