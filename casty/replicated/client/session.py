@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import OrderedDict
 from dataclasses import dataclass
 from functools import partial
 from heapq import heapify, heappop, heappush
@@ -226,7 +226,7 @@ class SessionClient:
         self._paused: dict[int, Call] = {}
         """The calls waiting to be retried, by ticket."""
         self._pause_timer = Timer(self._resume)
-        self._reads: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._reads: OrderedDict[asyncio.Future[None], int] = OrderedDict()
         """Blocked reads, each with the ticket of the last call that must finish before it."""
         self.ended: CastyError | None = None
         """The error with which this client was shut down, if any."""
@@ -339,21 +339,24 @@ class SessionClient:
         """
         loop = self._endpoint.loop
         deadline = loop.time() + seconds
+        ended = loop.create_future()
         try:
             if self._open:
-                ended = loop.create_future()
-                self._reads.append((self._last_ticket, ended))
+                self._reads[ended] = self._last_ticket
                 await self._endpoint.deadlines.wait(ended, deadline)
             if self._has_unknown_outcomes():  # a later request fences off the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
         except (DeadlineExceededError, CommitUncertainError):
-            text = f"an earlier message from this client is still pending after {seconds:g} s; retry the read"
-            raise self.ended or NotExecutedError(text) from None
+            why = self._route.leader.problem() or "an earlier message from this client is still pending"
+            raise self.ended or NotExecutedError(f"the read was not sent within {seconds:g} s: {why}") from None
+        finally:
+            self._reads.pop(ended, None)  # during an outage, no call ends that would remove it
 
     def _release_reads(self) -> None:
         first_open = next(iter(self._open), inf)
-        while self._reads and (self._reads[0][0] < first_open or self._reads[0][1].done()):
-            resolve(self._reads.popleft()[1], None)
+        while self._reads and next(iter(self._reads.values())) < first_open:
+            ended, _ = self._reads.popitem(last=False)
+            resolve(ended, None)
 
     # ------------------------------------------------------------------------------------ sequence numbers
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any
@@ -261,6 +264,31 @@ async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, cli
         await ref.ask(ADD, timeout=0.1)
     with pytest.raises(NotExecutedError, match="an earlier message from this client is still pending"):
         await ref.ask(COUNT, timeout=0.1)
+
+
+async def test_a_query_that_times_out_during_an_outage_is_explained_and_released(
+    cluster: Cluster, client: Client
+) -> None:
+    """[ACTOR-75] The query waits behind a message, and behind another query, neither of which ends."""
+    ref = client.ref("it", Scripted)
+    assert await ref.ask(ADD) == 1
+    for name in list(cluster.systems):
+        await cluster.kill(name)
+    waiting = [asyncio.create_task(ref.ask(message, timeout=None)) for message in (ADD, COUNT)]
+    await asyncio.sleep(10)
+
+    async def fail_a_query() -> weakref.ref[object]:
+        query = copy.copy(COUNT)
+        with pytest.raises(NotExecutedError, match="no leader is known"):
+            await ref.ask(query, timeout=0.1)
+        return weakref.ref(query)
+
+    failed_query = await fail_a_query()
+    await asyncio.sleep(1)
+    gc.collect()
+    assert failed_query() is None
+    for task in waiting:
+        task.cancel()
 
 
 async def test_outcome_is_unknown_when_the_calling_node_stops(
