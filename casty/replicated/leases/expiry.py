@@ -11,6 +11,8 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from casty.base import platform
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
 from casty.base.timer import Timer
 from casty.node.node import Node
 from casty.replicated.execution.executor import Executor
@@ -50,6 +52,7 @@ class LeaseExpiry(PipelineObserver):
         self._store = store
         self._pipeline = pipeline
         self._executor = executor
+        self._log = LimitedLogger(logger_of(__name__), node.log_limiter)
         self._now = platform.current().uptime
         self._changes: dict[str, asyncio.Future[None]] = {}
         self._expiring: set[str] = set()
@@ -119,6 +122,12 @@ class LeaseExpiry(PipelineObserver):
         """Expire a lease. This has no effect if it has been renewed since `grant` was recorded."""
         writes = self._executor.run(pending, PREFIX + name, expiry(grant.token, grant.renewals), None).writes
         self._pipeline.commit(writes, Priority.EXEMPT)
+        if writes:
+            text = (
+                f"the lease {name!r} has expired, because node {grant.holder} neither renewed nor released it; "
+                "that node has crashed, stalled or been unable to reach a leader"
+            )
+            self._log.warning(text, key=("lease expired", grant.holder))
 
     def _on_expiry_done(self, name: str, outcome: asyncio.Future[None]) -> None:
         self._expiring.discard(name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import runpy
 import time
 from typing import Any
@@ -141,6 +142,28 @@ async def test_disk_failure_cancels_the_block_that_holds_a_lease() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("system")
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_the_log_tells_the_crash_of_a_holder_from_its_shutdown(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, *, has_crashed: bool
+) -> None:
+    caplog.set_level(logging.INFO)
+    holder = await cluster.add_node()
+    await hold_on(cluster, holder, duration=5)
+    await (cluster.kill if has_crashed else cluster.stop)(holder)
+    await asyncio.sleep(10)
+    losses = {line for line in caplog.messages if line.startswith(f"lost node {holder}")}
+    expiries = [record for record in caplog.records if "has expired" in record.getMessage()]
+    if has_crashed:
+        assert losses == {f"lost node {holder} without notice; it may have crashed, or been cut off"}
+        [expiry] = expiries
+        assert expiry.levelno == logging.WARNING
+        assert f"the lease 'reports' has expired, because node {holder} " in expiry.getMessage()
+    else:
+        assert losses == {f"lost node {holder} after it announced its shutdown"}
+        assert expiries == []
+
+
 async def test_exceptions_propagate_unchanged_from_a_lease_block(client: Client) -> None:
     """[ACTOR-51]."""
     for error in (ValueError("mine"), TimeoutError("mine")):
