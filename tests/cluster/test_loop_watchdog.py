@@ -7,6 +7,7 @@ import logging
 import re
 import time
 from contextvars import ContextVar
+from types import SimpleNamespace
 
 import pytest
 
@@ -48,11 +49,26 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
     assert "the machine is overloaded, or code outside of actors is too slow (" in blocks(caplog, "")[0]
 
 
+async def test_a_stall_hides_only_stalls_of_a_similar_length(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The watchdog's clock jumps here, so that a busy machine cannot change the length of a stall."""
+    now = 0.0
+    monkeypatch.setattr("casty.cluster.loop_watchdog.time", SimpleNamespace(monotonic=lambda: now))
+    watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.1, "n1", lag := Histogram(), TimeLimit(0))
+    watchdog.start()
+    try:
+        for seconds in (0.75, 0.75, 8):
+            now += seconds
+            await until(lambda earlier_lag=lag.sum: lag.sum > earlier_lag)
+    finally:
+        watchdog.stop()
+    assert re.findall(r"blocked for ([\d.]+) s", "\n".join(blocks(caplog, ""))) == ["0.75", "8.00"]
+
+
 @pytest.mark.extended
 async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCaptureFixture) -> None:
-    """The warning names the blocking actor or callback once. It is the only clue to why a leader
-    stepped down.
-    """
+    """The warning names the blocking actor or callback. It is the only clue to why a leader stepped down."""
     variable = ContextVar[str]("variable")  # the code that sets it is not to blame
     async with cluster(1, heartbeat_interval=0.1, election_timeout=0.3, context=[variable]) as (alone,):
         sleeper = await alone.spawn(Sleeper, name="sleeper")
@@ -62,7 +78,6 @@ async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCa
         alone.set_apply_callback(time.sleep)
         await within(alone.append_command(0.5, timeout=None))
         await until(lambda: len(blocks(caplog)) == 2)
-        await within(sleeper.ask(0.5, timeout=None))  # is not logged again
     first, second = blocks(caplog)
     assert "node n1 was blocked for" in first
     assert "by one or more handlers, including actor sleeper on node n1 (" in first
