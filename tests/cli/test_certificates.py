@@ -262,6 +262,8 @@ async def test_the_commands_obey_the_roles(tmp_path: Path, monkeypatch: pytest.M
         assert make(folder, "issue --member n1 --days 1") == 0
         status = await casty_until(1, "status", n1.listen, *tls("web"))
         assert "n1 needs a new certificate. It has a TLS certificate that expires in" in status.out
+        restarted = await casty_until(0, "status", "--restarted", "n1", n1.listen, *tls("web"))
+        assert "n1 needs a new certificate" in restarted.out
         refused, done = [
             await casty("backup", "create", file, "--seeds", n1.listen, *tls(who)) for who in ("web", "ops")
         ]
