@@ -156,6 +156,12 @@ class ReadRequested(NamedTuple):
     """The follower that asks, or None if the request is local or does not identify its sender."""
 
 
+class CommitAwaited(NamedTuple):
+    """A follower is waiting for the commit index, and should get it without the delay of spec COMMIT-7."""
+
+    server: ServerId
+
+
 class SnapshotTaken(NamedTuple):
     """A snapshot of the application's state has been saved to storage."""
 
@@ -218,6 +224,7 @@ type Event = (
     | ChangeRequested
     | TransferRequested
     | ReadRequested
+    | CommitAwaited
     | SnapshotTaken
     | ErasureRequested
     | ChunkLoaded

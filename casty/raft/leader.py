@@ -173,6 +173,13 @@ def flush(state: State, leadership: Leadership) -> None:
         leadership.announce_at = None
 
 
+def on_commit_awaited(state: State, server: ServerId) -> None:
+    """Let the next flush send the commit index to one follower, if it lacks it and flow control allows that."""
+    progress = state.leadership.progress.get(server) if state.leadership is not None else None
+    if progress is not None and progress.sent_commit < state.commit_index and _may_send(state, progress):
+        progress.is_heartbeat_due = True
+
+
 def _may_send(state: State, progress: Progress) -> bool:
     """Return whether flow control allows sending the follower a request other than a heartbeat."""
     return not progress.probing and len(progress.inflight) < state.options.inflight_requests_max

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, cast
 
@@ -11,6 +11,7 @@ from casty.actor import Actor, Context
 from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.errors import CastyError, OverloadedError
+from casty.network.connection import Connection
 from casty.node.options import checked_node_id
 from casty.remote.watches import ACTORS_SERVICE
 from casty.runtime.context import MessageContext
@@ -38,11 +39,14 @@ class Service(Actor[dict[str, Any]]):
         return True
 
     def reply_later(
-        self, ctx: Context[dict[str, Any]], answer: Coroutine[Any, Any, object]
+        self, ctx: Context[dict[str, Any]], answer: Awaitable[object], *, flush_to: Connection | None = None
     ) -> asyncio.Task[None]:
-        """Reply with the result of `answer`, from a task that is cancelled when this actor stops."""
+        """Reply with the result of `answer`, from a task that is cancelled when this actor stops.
+
+        If `flush_to` is the asker's connection, the reply is written to it before any other task runs.
+        """
         # Start eagerly, so that requests begin executing in the order in which they arrived.
-        task = asyncio.Task(_reply(answer, ctx), loop=asyncio.get_running_loop(), eager_start=True)
+        task = asyncio.Task(_reply(answer, ctx, flush_to), loop=asyncio.get_running_loop(), eager_start=True)
         if not task.done():
             self._replies.add(task)
             task.add_done_callback(self._replies.discard)
@@ -135,8 +139,10 @@ class ActorService(Service):
         await super().on_stop()
 
 
-async def _reply(answer: Coroutine[Any, Any, object], ctx: Context[dict[str, Any]]) -> None:
+async def _reply(answer: Awaitable[object], ctx: Context[dict[str, Any]], flush_to: Connection | None) -> None:
     try:
         ctx.reply(await answer)
+        if flush_to is not None:
+            flush_to.out.flush()
     except CastyError as error:
         cast("MessageContext", ctx).fail(error)

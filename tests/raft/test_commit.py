@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from casty.raft.events import Committed, Proposed, Role
+from casty.raft.events import CommitAwaited, Committed, Proposed, Role
 from casty.raft.options import Options
 from casty.raft.types import EntryKind, ServerId
 from tests.raft.harness import Server
@@ -281,6 +281,17 @@ def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
     early = commit_updates(n1, N2), commit_updates(n1, N3)
     n1.wait(20)
     assert (early, commit_updates(n1, N2), commit_updates(n1, N3)) == (([], []), [(3, 0)], [(3, 0)])
+
+
+def test_only_a_follower_that_awaits_the_commit_index_gets_it_at_once() -> None:
+    """[COMMIT-7] It gets one request, however often it is said to be waiting."""
+    n1 = unhurried()
+    n1.proposes(b"a")
+    acknowledge(n1, N2)
+    n1.appends(N3)
+    n1.step(CommitAwaited(N2))
+    n1.step(CommitAwaited(N2))
+    assert (commit_updates(n1, N2), commit_updates(n1, N3)) == ([(3, 0)], [])
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])

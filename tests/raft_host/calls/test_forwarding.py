@@ -87,6 +87,22 @@ async def test_commands_commit_in_call_order_and_are_applied_on_the_caller(logs:
     assert logs.applied[member] == commands
 
 
+@pytest.mark.parametrize("size", [3, 5])
+async def test_a_forwarded_call_does_not_wait_for_the_apply_callback_of_the_leader(
+    cluster: Cluster, size: int
+) -> None:
+    """COMMIT-7: The leader has sent its answer and the commit index before its callback blocks."""
+
+    def set_up(system: DistributedActorSystem) -> None:
+        system.set_apply_callback(lambda _: cluster.pause("n1") if system.node_id == "n1" else None)
+
+    await cluster.start(size, set_up)
+    await cluster.run_on("n1", lambda system: system.transfer_leadership("n1"))
+    await asyncio.sleep(1)
+    assert await cluster.run_on("n2", lambda system: system.append_command("x", forward=True, timeout=0.5))
+    cluster.resume("n1")
+
+
 async def test_a_failed_call_does_not_affect_its_neighbors(logs: Logs) -> None:
     await logs.start(max_frame_size=1 << 16)
     largest = "x" * 64_000
