@@ -75,14 +75,13 @@ class QuorumGuard:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _exchange_announcements(self) -> None:
-        """Tell the other voters that this node is stopping, and wait briefly for each to answer a ping.
+        """Wait briefly for each voter to answer a ping that follows this node's notice of its shutdown.
 
         A voter that is stopping too announces that before it answers. So if two voters stop together, at least
         one of them knows it, and they cannot each count on the other to stay.
         """
         mesh = self._raft_host.mesh
         voters = self._view().members.voters
-        self._events.leave()  # again, for the peers that have connected since the first announcement
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SIGNAL_SECONDS):
                 await mesh.pings.reach(each for each in mesh.routes.all() if each.node_id in voters)

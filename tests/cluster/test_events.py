@@ -78,10 +78,15 @@ async def test_node_announces_its_departure_before_its_actors_stop() -> None:
         assert await within(anext(events)) == NodeUp("b")
         ending = asyncio.create_task(b.shutdown())
         assert await within(anext(events)) == NodeLeaving("b")
+        async with client(b, node_id="late") as late:  # it connects after the announcement
+            events_of_late = late.events()
+            while await within(anext(events_of_late)) != NodeLeaving("b"):
+                pass
         assert not answer.done()
         finish.set()
         assert await within(answer) == "done"
-        assert await within(anext(events)) == NodeDown("b")
+        while await within(anext(events)) != NodeDown("b"):
+            pass
         await ending
 
 

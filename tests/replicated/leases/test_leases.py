@@ -155,7 +155,7 @@ async def test_the_log_tells_the_crash_of_a_holder_from_its_shutdown(
     losses = {line for line in caplog.messages if line.startswith(f"lost node {holder}")}
     expiries = [record for record in caplog.records if "has expired" in record.getMessage()]
     if has_crashed:
-        assert losses == {f"lost node {holder} without notice; it may have crashed, or been cut off"}
+        assert losses == {f"lost node {holder}, which had not announced a shutdown"}
         [expiry] = expiries
         assert expiry.levelno == logging.WARNING
         assert f"the lease 'reports' has expired, because node {holder} " in expiry.getMessage()
