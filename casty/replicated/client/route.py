@@ -65,7 +65,7 @@ class Route:
             await self.leader.pause()
             if self._endpoint.loop.time() >= deadline:
                 break
-        raise NotExecutedError(f"no leader responded within {seconds:g} s: {reason}")
+        raise NotExecutedError(f"no leader responded within {seconds:g} s: {self.leader.problem() or reason}")
 
     def _with_budget(self, request: OutgoingRequest, seconds: float, deadline: float) -> OutgoingRequest:
         """Return the request with a limit on its queueing time, if the request is a query.

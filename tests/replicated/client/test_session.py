@@ -291,6 +291,16 @@ async def test_a_query_that_times_out_during_an_outage_is_explained_and_released
         task.cancel()
 
 
+@pytest.mark.usefixtures("system")
+async def test_a_query_on_a_member_names_the_missing_leader(cluster: Cluster) -> None:
+    """[ACTOR-75] A member answers queries itself, so nothing refuses this one."""
+    await cluster.kill("n1")
+    await cluster.kill("n2")
+    await asyncio.sleep(10)
+    with pytest.raises(NotExecutedError, match="no leader is known"):
+        await cluster.run_on("n3", lambda member: member.ref("it", Scripted).ask(COUNT, timeout=0.5))
+
+
 async def test_outcome_is_unknown_when_the_calling_node_stops(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
