@@ -57,6 +57,15 @@ def test_a_lost_node_is_named_with_the_command_that_replaces_it() -> None:
     assert text(waiting).endswith("  casty members replace n3 n4 --seeds n1:1")
 
 
+@pytest.mark.parametrize(("when", "can_continue"), [("expires in less than 5 d", True), ("has expired", False)])
+def test_a_deploy_waits_for_a_certificate_only_once_it_has_expired(when: str, *, can_continue: bool) -> None:
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n3"] |= {"expiring": f"has a TLS certificate that {when} (2027-01-09 12:00 UTC)"}
+    report = Report(nodes)
+    assert "n3 needs a new certificate" in text(report)
+    assert (report.exit_status, report.can_continue_deploy("n2")) == (1, can_continue)
+
+
 def test_a_failed_disk_is_described() -> None:
     """An embedded node still answers status requests after its Raft server has stopped."""
     nodes = cluster("n1", "n2", "n3")
