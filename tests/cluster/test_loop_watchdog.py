@@ -56,11 +56,17 @@ async def test_a_stall_hides_only_stalls_of_a_similar_length(
     now = 0.0
     monkeypatch.setattr("casty.cluster.loop_watchdog.time", SimpleNamespace(monotonic=lambda: now))
     watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.1, "n1", lag := Histogram(), TimeLimit(0))
+
+    async def stall(seconds: float) -> None:
+        nonlocal now
+        earlier_lag = lag.sum
+        now += seconds
+        await until(lambda: lag.sum > earlier_lag)
+
     watchdog.start()
     try:
         for seconds in (0.75, 0.75, 8):
-            now += seconds
-            await until(lambda earlier_lag=lag.sum: lag.sum > earlier_lag)
+            await stall(seconds)
     finally:
         watchdog.stop()
     assert re.findall(r"blocked for ([\d.]+) s", "\n".join(blocks(caplog, ""))) == ["0.75", "8.00"]
