@@ -82,7 +82,7 @@ async def attempt(call: Call) -> Exception | bool:
         begun = call.begin()
         is_awaited = is_async(begun)
         result = await finish(begun)
-    except (CastyError, ApplicationError, TimeoutError) as error:
+    except (CastyError, ApplicationError, OSError) as error:  # OSError covers a timeout and a full disk.
         if not is_awaited or MISTAKES.get(call.row.member) is type(error):
             raise NeedNotYield from error
         return error
