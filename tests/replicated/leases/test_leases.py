@@ -152,7 +152,7 @@ async def test_the_log_tells_the_crash_of_a_holder_from_its_shutdown(
     await hold_on(cluster, holder, duration=5)
     await (cluster.kill if has_crashed else cluster.stop)(holder)
     await asyncio.sleep(10)
-    losses = {line for line in caplog.messages if line.startswith(f"lost node {holder}")}
+    losses = {line for line in caplog.messages if f"node {holder}" in line and "announced" in line}
     expiries = [record for record in caplog.records if "has expired" in record.getMessage()]
     if has_crashed:
         assert losses == {f"lost node {holder}, which had not announced a shutdown"}
@@ -160,7 +160,7 @@ async def test_the_log_tells_the_crash_of_a_holder_from_its_shutdown(
         assert expiry.levelno == logging.WARNING
         assert f"the lease 'reports' has expired, because node {holder} " in expiry.getMessage()
     else:
-        assert losses == {f"lost node {holder} after it announced its shutdown"}
+        assert losses == {f"node {holder} disconnected after it announced its shutdown"}
         assert expiries == []
 
 
