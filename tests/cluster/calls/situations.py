@@ -251,7 +251,9 @@ async def full_disks(check: Check) -> None:
     for node in members.cluster.systems:
         members.cluster.resize_disk(node, 100_000)
     await asyncio.sleep(15)
-    with expect_failure(ActorFailedError):  # The replicated actor cannot store what it is sent.
+    # A message to the replicated actor is either refused at once, or fails in the background. That depends on
+    # the size of the type metadata, and therefore on which other tests have been imported.
+    with expect_failure(ActorFailedError, match="disk space is too low", required=False):
         await members.check_on("n1", check)
 
 
