@@ -59,7 +59,7 @@ async def test_each_record_names_the_node_that_wrote_it(
             writers.add((cluster.computers.name_of(process.host), vars(record)["node"]))
         return True
 
-    with caplog.at_level(logging.DEBUG, "casty"), caplog.filtering(note):  # type: ignore[arg-type]
+    with caplog.at_level(logging.DEBUG, "casty"), caplog.filtering(note):
         await cluster.start(3, lambda system: system.replicate("shop", Refusing))
         leader = await cluster.leader()
         async with cluster.connect() as client:

@@ -407,7 +407,7 @@ async def close_client(trial: Trial) -> None:
                 await ref.ask(1)
 
         def has_closed() -> bool:
-            closing = client._parts._closing  # pyright: ignore[reportPrivateUsage]
+            closing = client._parts._closing
             return closing is not None and closing.done()
 
         if trial.method == "close":

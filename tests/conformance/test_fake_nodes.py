@@ -147,7 +147,7 @@ def test_untestable_command_is_reported_immediately(
         try:
             ended = main(["run", "E-01", "--scale", scale_for(node), f"--out={out}", "--", *node])
         except SystemExit as stop:
-            ended = stop.code  # type: ignore[assignment] # The suite always exits with an int.
+            ended = stop.code  # The suite always exits with an int.
         assert leaked_processes(mark) == []
     printed = capfd.readouterr()
     assert (ended, printed.out) == (status, "")

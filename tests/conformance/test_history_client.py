@@ -158,7 +158,7 @@ def do(stubs: list[StubNode], act: Callable[[Client], Awaitable[Operation]]) -> 
             await stub.__aenter__()
         addresses = {stub.name: stub.address for stub in stubs}
         client = Client(1, addresses, time.monotonic, random.Random(1), attempt_seconds=LONG, timeout=LONG)
-        client._favourite = stubs[0].name  # pyright: ignore[reportPrivateUsage] -- so that the first try is known
+        client._favourite = stubs[0].name  # so that the first try is known
         try:
             return await act(client)
         finally:

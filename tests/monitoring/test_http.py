@@ -214,7 +214,7 @@ async def test_application_metrics_cannot_break_casty_metrics(
                 yield GaugeMetricFamily("casty_raft_has_leader", "", 7)
                 yield GaugeMetricFamily("orders_total", "", 7)
             if fault == "has no number":
-                yield GaugeMetricFamily("text", "", "text")  # type: ignore[arg-type]  # the fault
+                yield GaugeMetricFamily("text", "", "text")  # the fault
 
     monkeypatch.setattr(exposition, "REGISTRY", registry)
     monkeypatch.setattr(exposition, "COLLECT_SECONDS", 0.2 if fault == "hangs" else 60)

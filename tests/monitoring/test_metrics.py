@@ -170,7 +170,7 @@ def test_collector_explains_wrong_argument_and_missing_prometheus_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with pytest.raises(TypeError, match="takes an ActorSystem"):
-        Collector(ActorSystem)  # type: ignore[arg-type]
+        Collector(ActorSystem)
     assert scrape(Collector(DistributedActorSystem("127.0.0.1", 0)))["node_ready"] == 0
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     monkeypatch.delitem(sys.modules, "casty.monitoring.exposition")

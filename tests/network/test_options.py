@@ -68,4 +68,4 @@ async def test_the_address_of_another_node_is_a_seed() -> None:
         async with casty.connect([first.listen]) as connected:
             await connected.wait_ready(5)
         with pytest.raises(TypeError, match="seeds must be a collection of addresses"):
-            casty.connect(first.listen)  # type: ignore[arg-type]  # the list is missing
+            casty.connect(first.listen)  # the list is missing

@@ -119,7 +119,7 @@ async def context() -> None:
 
     lines: list[str] = []
     handler = logging.Handler()
-    handler.emit = lambda record: lines.append(f"{vars(record)['request_id']}: {record.getMessage()}")  # type: ignore[method-assign]
+    handler.emit = lambda record: lines.append(f"{vars(record)['request_id']}: {record.getMessage()}")
     names = code("context")
     handler.addFilter(names["AddRequestId"]())
     logging.getLogger("shop").addHandler(handler)

@@ -204,7 +204,7 @@ def test_new_leader_commits_entries_that_are_evicted_from_memory() -> None:
 
 def test_evicted_entries_may_begin_before_the_snapshot() -> None:
     """[SNAP-13]"""
-    base = LogBase(Index(2), 1)  # type: ignore[arg-type]
+    base = LogBase(Index(2), 1)
     disk = with_evicted_entries(
         Recovered(N1.store_id, snapshot=snapshot(4, 1), entries=commands(3, 1, 1, 1, 2), kept_from=base)
     )

@@ -135,7 +135,7 @@ async def test_a_slow_callback_causes_no_election() -> None:
         appending: list[asyncio.Task[bool]] = []
         for index in range(2, 12):  # each round takes a step of every node
             appending.append(asyncio.create_task(leader.append_command("x", timeout=None)))
-            await until(lambda index=index: all(each.commit_index == index for each in nodes))  # type: ignore[misc]
+            await until(lambda index=index: all(each.commit_index == index for each in nodes))
         assert not any(append.done() for append in appending)
         assert raft_of(leader).status().term == term
         free.set()
@@ -204,10 +204,10 @@ async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: st
         def __init__(self) -> None:
             self.orders: list[Any] = []
 
-        def apply(self, command):  # type: ignore[no-untyped-def]
+        def apply(self, command):
             self.orders.append(command)
 
-    def keep(orders, command):  # type: ignore[no-untyped-def]
+    def keep(orders, command):
         orders.append(command)
 
     each = durable(tmp_path)
@@ -223,7 +223,7 @@ async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: st
                 system.set_apply_callback(forms[form])
             if boot == 1:
                 await append(nodes, Order("tea"))
-            await until(lambda kept=kept: all(here.orders == [Order("tea")] for here in kept))  # type: ignore[misc]
+            await until(lambda kept=kept: all(here.orders == [Order("tea")] for here in kept))
 
 
 @dataclass
@@ -252,7 +252,7 @@ async def test_committed_command_is_replayed_even_if_its_validation_now_fails(
             machines = [Recorder(system) for system in nodes]
             if now == 0:
                 await append(nodes, Offer(5))
-            await until(lambda machines=machines: all(len(each.commands) == 1 for each in machines))  # type: ignore[misc]
+            await until(lambda machines=machines: all(len(each.commands) == 1 for each in machines))
             assert [vars(command) for machine in machines for command in machine.commands] == [{"until": 5}] * 3
 
 

@@ -80,7 +80,7 @@ async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> No
         batch.has_more = len(done) < 4
         return batch
 
-    core.ready = ready  # type: ignore[method-assign]
+    core.ready = ready
     raft_loop, _ = loop_of(core, done.append)
     raft_loop.post(cast("Any", 1))
     per_iteration: list[int] = []

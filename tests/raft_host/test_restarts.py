@@ -57,7 +57,7 @@ async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path
         await until(lambda: all(each.last_applied == 11 for each in nodes))
         for each in nodes:
             assert await each.create_snapshot() is True
-            await until(lambda each=each: raft_of(each).log.base_index == 11)  # type: ignore[misc]
+            await until(lambda each=each: raft_of(each).log.base_index == 11)
             assert await each.create_snapshot() is False
         assert await leader.append_command({"key": "last", "value": 1})
         await until(lambda: all("last" in cart.state for cart in carts))
@@ -80,7 +80,7 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
         for number in range(10):
             assert await leader.append_command({"key": f"k{number}", "value": "y" * 30_000})
         for each in others(nodes, away):
-            await until(lambda each=each: each.last_applied == leader.commit_index)  # type: ignore[misc]
+            await until(lambda each=each: each.last_applied == leader.commit_index)
             assert await each.create_snapshot()
         back = node(leader, persistence_dir=tmp_path / name, max_frame_size=64 << 10)
         cart = Cart(back)

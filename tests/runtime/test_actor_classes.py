@@ -84,7 +84,7 @@ class WithMeta(Answering, metaclass=Meta):
     pass
 
 
-class Untyped(Actor):  # type: ignore[type-arg]  # as users write it
+class Untyped(Actor):  # as users write it
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(type(self).__name__)
 
@@ -202,32 +202,32 @@ class HalfAbstract(Answering):
 
 
 class TooFew(Answering):
-    async def receive(self, msg: Any) -> None:  # type: ignore[override]  # as users write it
+    async def receive(self, msg: Any) -> None:  # as users write it
         pass
 
 
 class TooMany(Answering):
-    async def receive(self, msg: Any, ctx: Any, more: Any) -> None:  # type: ignore[override]  # deliberate mistake
+    async def receive(self, msg: Any, ctx: Any, more: Any) -> None:  # deliberate mistake
         pass
 
 
 class NoSelf(Answering):
-    async def on_stop() -> None:  # type: ignore[misc]
+    async def on_stop() -> None:
         pass
 
 
 class Greedy(Answering):
-    async def on_start(self, context: Any) -> None:  # type: ignore[override]  # deliberate mistake
+    async def on_start(self, context: Any) -> None:  # deliberate mistake
         pass
 
 
 class Curious(Answering):
-    def on_error(self, exc: Exception, msg: Any) -> bool:  # type: ignore[override]  # deliberate mistake
+    def on_error(self, exc: Exception, msg: Any) -> bool:  # deliberate mistake
         return True
 
 
 class Childless(Answering):
-    async def on_child_stopped(self, child: Any) -> None:  # type: ignore[override]  # deliberate mistake
+    async def on_child_stopped(self, child: Any) -> None:  # deliberate mistake
         pass
 
 
@@ -242,18 +242,18 @@ class Generating(Answering):
 
 
 class NotCallable(Answering):
-    on_start = None  # type: ignore[assignment]  # deliberate mistake
+    on_start = None  # deliberate mistake
 
 
 class HasContext(Answering):
     @property
-    def context(self) -> Any:  # type: ignore[override]  # deliberate mistake
+    def context(self) -> Any:  # deliberate mistake
         return None
 
 
 @dataclass
 class FieldContext(Answering):
-    context: int = 1  # type: ignore[assignment]  # deliberate mistake
+    context: int = 1  # deliberate mistake
 
 
 class TooEarly(Answering):
@@ -319,18 +319,18 @@ async def test_a_class_that_cannot_work_is_refused_when_it_is_spawned(
 class Sync(Answering):
     """An actor whose author forgot `async` on its hooks."""
 
-    def receive(self, msg: Any, ctx: Any) -> None:  # type: ignore[override]  # as users write it
+    def receive(self, msg: Any, ctx: Any) -> None:  # as users write it
         pass
 
-    def on_stop(self) -> None:  # type: ignore[override]  # deliberate mistake
+    def on_stop(self) -> None:  # deliberate mistake
         pass
 
-    def on_child_stopped(self, child: ActorRef[Any], exc: Any) -> None:  # type: ignore[override]  # deliberate mistake
+    def on_child_stopped(self, child: ActorRef[Any], exc: Any) -> None:  # deliberate mistake
         pass
 
 
 class SyncStart(Answering):
-    def on_start(self) -> None:  # type: ignore[override]  # deliberate mistake
+    def on_start(self) -> None:  # deliberate mistake
         pass
 
 

@@ -149,7 +149,7 @@ async def test_failure_is_logged_even_if_the_exception_cannot_be_formatted(
     caplog.set_level(logging.CRITICAL + 1, "casty")  # keep these records away from pytest's handler
     file = logging.FileHandler(tmp_path / "log", encoding="utf-8")
     failed: list[logging.LogRecord] = []
-    file.handleError = failed.append  # type: ignore[method-assign,assignment]
+    file.handleError = failed.append
     logger = logging.getLogger("casty.runtime.cell")
     logger.addHandler(file)
     logger.setLevel(logging.ERROR)

@@ -308,7 +308,7 @@ async def test_a_number_is_not_a_mailbox(system: ActorSystem) -> None:
     """[ACTOR-5]"""
 
     class Wrong(Recorder):
-        mailbox = 100  # type: ignore[assignment]
+        mailbox = 100
 
     with pytest.raises(TypeError, match="the `mailbox` of an actor class must be a Mailbox, not 100"):
         await system.spawn(Wrong)

@@ -51,8 +51,8 @@ type Pair[T] = tuple[T, T] | list[T]
 type Itself[T] = T
 type Nothing = None
 type Json = dict[str, Json] | list[Json] | str | None
-type Endless = Endless | int  # type: ignore[misc]  # checkers refuse it, Python does not
-type Broken = NotDefinedAnywhere  # type: ignore[name-defined]  # noqa: F821 (that is the point)
+type Endless = Endless | int  # checkers refuse it, Python does not
+type Broken = NotDefinedAnywhere  # noqa: F821 (that is the point)
 
 UserId = NewType("UserId", str)
 AnyT = TypeVar("AnyT")
@@ -141,8 +141,8 @@ class Mixed(Mixin, Counter):
     pass
 
 
-class Bare(Actor):  # type: ignore[type-arg]  # as a user without a type checker writes it
-    async def receive(self, msg, ctx): ...  # type: ignore[no-untyped-def]  # as above
+class Bare(Actor):  # as a user without a type checker writes it
+    async def receive(self, msg, ctx): ...  # as above
 
 
 @pytest.mark.parametrize(

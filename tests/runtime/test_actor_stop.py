@@ -167,7 +167,7 @@ async def test_an_actor_that_has_stopped_keeps_no_state_alive(system: ActorSyste
     probe = Probe[str]()
     ref = await system.spawn(lambda: probe)
     await system.stop(ref)
-    cell = ref.cell  # type: ignore[attr-defined]  # what a local ref keeps alive
+    cell = ref.cell  # what a local ref keeps alive
     assert not hasattr(cell, "actor")
 
 

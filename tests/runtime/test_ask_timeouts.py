@@ -67,11 +67,11 @@ async def test_the_timer_of_an_answered_ask_is_cancelled(system: ActorSystem) ->
         timers.append(call_later(*args))
         return timers[-1]
 
-    loop.call_later = spy  # type: ignore[method-assign, assignment]  # to see the timers
+    loop.call_later = spy  # to see the timers
     question = await until_it_waits(ref.ask(Keep()))
     server.kept[0].reply("done")
     assert await question == "done"
-    loop.call_later = call_later  # type: ignore[method-assign]  # to leave the loop as it was
+    loop.call_later = call_later  # to leave the loop as it was
     assert [timer.cancelled() for timer in timers] == [True]
 
 

@@ -156,7 +156,7 @@ def test_distributed_factory_creates_a_distributed_actor_system(monkeypatch: pyt
         return args, options
 
     module = types.ModuleType("casty.cluster.system")
-    module.DistributedActorSystem = distributed_system  # type: ignore[attr-defined]  # a stand-in
+    module.DistributedActorSystem = distributed_system  # a stand-in
     monkeypatch.setitem(sys.modules, "casty.cluster.system", module)
     made: Any = ActorSystem.distributed(
         host="192.168.1.10", port=8001, seeds=["192.168.1.11:8001"], expected_cluster_size=3, node_id="node-1"

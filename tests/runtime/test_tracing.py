@@ -188,7 +188,7 @@ async def test_non_async_receive_is_reported_when_context_propagation_is_enabled
     """[ACTOR-18]"""
 
     class Sync(Actor[str]):
-        def receive(self, msg: str, ctx: ActorContext[str]) -> None:  # type: ignore[override]
+        def receive(self, msg: str, ctx: ActorContext[str]) -> None:
             pass
 
     async with ActorSystem(context=[request_id]) as system:

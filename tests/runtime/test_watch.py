@@ -47,7 +47,7 @@ async def test_each_termination_is_reported_once(system: ActorSystem) -> None:
         await ref.ask(fragile)
         await ref.ask(fragile)
         await fragile.send(message)
-        assert await within(watcher.events.get()) == Terminated(fragile, reason, text)  # type: ignore[arg-type]
+        assert await within(watcher.events.get()) == Terminated(fragile, reason, text)
         await ref.ask(fragile)
         assert (await within(watcher.events.get())).reason == "unknown"
     await settle()

@@ -24,7 +24,7 @@ from tests.wire.nodes import value_codec
 from tests.wire.orders import Add, Color, Get, Item, Order
 
 if TYPE_CHECKING:
-    from elsewhere import Unknown  # type: ignore[import-not-found]  # pyright: ignore[reportMissingImports]
+    from elsewhere import Unknown
 
 
 def named(name: str, code: int = p.EXT_DATACLASS, content: object = None) -> bytes:
@@ -104,7 +104,7 @@ def test_with_no_trusted_modules_the_registry_decides() -> None:
 
 type Alias = Get | list["Add"]
 type Broken = Unknown
-type Wrong = types.NoSuchType  # type: ignore[name-defined]  # pyright: ignore[reportAttributeAccessIssue]
+type Wrong = types.NoSuchType
 UserId = NewType("UserId", Add)
 
 
@@ -425,7 +425,7 @@ def test_resolving_a_type_name_runs_no_lazy_module_hooks(monkeypatch: pytest.Mon
             raise AssertionError(name)
 
     class Proxy:
-        @property  # type: ignore[misc]
+        @property
         def __class__(self) -> Any:
             asked.append("__class__")
             return type

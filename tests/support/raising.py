@@ -63,8 +63,8 @@ class UndecidedError(Exception):
     def __bool__(self) -> bool:
         raise OutcomeError
 
-    __eq__ = __bool__  # type: ignore[assignment]
-    __hash__ = None  # type: ignore[assignment]
+    __eq__ = __bool__
+    __hash__ = None
 
 
 class ClosedError(Exception):

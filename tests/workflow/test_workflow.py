@@ -123,7 +123,7 @@ async def test_a_finally_block_may_use_the_result_of_a_step(app: Application) ->
         except JobFailedError:
             label = "none"
         finally:
-            await flow.job("log", Work(f"after {label}"))  # pyright: ignore[reportPossiblyUnboundVariable] (the point)
+            await flow.job("log", Work(f"after {label}"))  # the point
 
     await app.start(run)
     assert await app.result() is None

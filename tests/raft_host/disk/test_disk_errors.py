@@ -21,7 +21,7 @@ class Failing:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
         self.on = False
-        write = kind.write  # type: ignore[attr-defined]
+        write = kind.write
 
         def failing(store: Any, writes: Any) -> None:
             if self.on:

@@ -362,7 +362,7 @@ async def test_large_replies_survive_a_failover(cluster: Cluster, system: Distri
     await ref.ask(ADD)
     leader = await cluster.leader()
     cut(cluster, leader, "test")
-    messages = [do(lambda self, ctx, size=size: self.notes.append(size) or bytes(size)) for size in sizes]  # type: ignore[misc]
+    messages = [do(lambda self, ctx, size=size: self.notes.append(size) or bytes(size)) for size in sizes]
     calls = asyncio.gather(*(ref.ask(message, timeout=60) for message in messages))
     await asyncio.sleep(0.5)
     await cluster.kill(leader)

@@ -549,7 +549,7 @@ async def test_job_results_cannot_be_forged_by_a_caller(world: World) -> None:
     with pytest.raises(NotPermittedError, match="only replicated actors may send Done"):
         await world.system.ref("owner", Owner).ask(Done(Pay(1), 1, name))
     with pytest.raises(ActorFailedError, match=r"enqueue\(\) takes a Job, not 1"):
-        await world.begin(1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        await world.begin(1)
 
 
 TRACE: ContextVar[str] = ContextVar("trace")

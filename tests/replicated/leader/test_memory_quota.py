@@ -86,7 +86,7 @@ async def test_lowest_max_store_size_among_members_applies(
     system = await cluster.start(3, setup, snapshot_every=None)
     small = next(name for name, each in cluster.systems.items() if not each.is_leader)
     assert node_of(cluster.systems[small]).options.max_store_size == 1 << 38  # on every real machine
-    cluster.computers._options["max_store_size"] = LIMIT  # pyright: ignore[reportPrivateUsage] (for one node)
+    cluster.computers._options["max_store_size"] = LIMIT  # for one node
     await cluster.restart(small)
     await system.ref("it/large", Scripted).ask(put(LIMIT * 9 // 10))
     await asyncio.sleep(2)

@@ -38,7 +38,7 @@ async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     def start(self: Scripted, ctx: Context) -> None:
         begin = ctx.time
         for delay in (30, 10, 20, 500):
-            stamp = do(lambda self, ctx, delay=delay: self.notes.append((delay, ctx.time - begin)))  # type: ignore[misc]
+            stamp = do(lambda self, ctx, delay=delay: self.notes.append((delay, ctx.time - begin)))
             self.rows[delay] = ctx.send_after(delay, stamp)
         ctx.send_after(1, NOTES)
         ctx.send_every(7, do(lambda self, ctx: 1 // 0))

@@ -53,7 +53,7 @@ class Shelf(ReplicatedActor[Any]):
 
     async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
         if isinstance(msg, Job):
-            ctx.enqueue(msg)  # pyright: ignore[reportUnknownArgumentType]
+            ctx.enqueue(msg)
         elif isinstance(msg, Enum):
             self.counts[msg] = self.counts.get(msg, 0) + 1
             ctx.reply(self.counts[msg])

@@ -197,7 +197,7 @@ def assign(value: object) -> Do:
         (Table[int, int]({1: 2}), TOUCH, Table[int | None, int](), {1: 2}),
         (Table[int, int]({1: 2}), TOUCH, Table[str, int](), "it has the key 1; expected <class 'str'>"),
         (Table[int, int]({1: 2}), TOUCH, Table[int, Money](), "it has the value 2; expected Money"),
-        (Table[int, Money]({1: 2}), TOUCH, Table[int, Money](), {1: 2}),  # type: ignore[arg-type]
+        (Table[int, Money]({1: 2}), TOUCH, Table[int, Money](), {1: 2}),
         (
             Table[Any, int]({(1, 2): 0}),
             TOUCH,
