@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Starts a member. Its node id is the pod's name, which ends in the pod's ordinal.
 set -eu
 ordinal=${CASTY_NODE_ID##*-}
