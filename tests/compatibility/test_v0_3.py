@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import closing
+from decimal import Decimal
 from itertools import pairwise
-from typing import Any
 
 import pytest
 
@@ -19,9 +19,9 @@ from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT, unpack_segment_header
 from casty.storage.records import scan_one
-from casty.testing import check_backup
+from casty.testing import check_backup, run
 from tests.compatibility.releases import DATA, Release, read_directory
-from tests.compatibility.shop import BACKUP_TIME, Cart, Charge, cli, setup
+from tests.compatibility.shop import BACKUP_TIME, Cart, Charge, Get, cli, setup
 from tests.compatibility.test_releases import Saved, events, read_feed
 from tests.replicated.inside import store_of
 
@@ -41,22 +41,85 @@ def test_the_backup_has_every_key_prefix_of_0_3() -> None:
     assert {chr(key[0]) for key, _ in store.data.items(b"", b"\xff")} == set("artidoxjyfclespkuvnmw")
 
 
-def test_check_backup_names_numbers_that_now_need_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-95]: 0.3 stored an `int` in a `float` attribute without any type metadata."""
+def begin_count_as(monkeypatch, initial):
+    """Change the initial value of `Cart.count`. The fixtures hold an `int` in that attribute."""
     original_init = Cart.__init__
 
-    def init(self: Any) -> None:
+    def init(self):
         original_init(self)
-        self.count = 0.0
-
-    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
-        return stored | {"count": float(stored["count"])}
+        self.count = initial
 
     monkeypatch.setattr(Cart, "__init__", init)
-    with pytest.raises(AssertionError, match=r"cart/\w+ .*'count'.*type int; expected float.*`migrate"):
-        check_backup(BACKUP, setup)
-    monkeypatch.setattr(Cart, "migrate", staticmethod(migrate), raising=False)
+
+
+@pytest.mark.parametrize("initial", [0.0, Decimal(0), 0j, False], ids=repr)
+def test_check_backup_accepts_a_number_of_another_type(monkeypatch, initial):
+    """[ACTOR-95] 0.3 stored these bytes whichever type of number the attribute began with."""
+    begin_count_as(monkeypatch, initial)
     assert all(check_backup(BACKUP, setup).values())
+
+
+@pytest.mark.parametrize(("release", "initial"), [(V0_3, ""), (Release(0, 4), 0.0)], ids=str)
+def test_a_change_of_type_that_the_data_shows_needs_migrate(monkeypatch, release, initial):
+    """[ACTOR-95]"""
+    begin_count_as(monkeypatch, initial)
+    with pytest.raises(AssertionError, match=r"cart/\w+ .*'count'.*type int; expected .*`migrate"):
+        check_backup(release.backup, setup)
+
+
+@pytest.mark.parametrize("form", ["backup", "directory"])
+async def test_a_number_keeps_its_value_after_the_store_format_changes(virtual_time, monkeypatch, form):
+    """[ACTOR-95]"""
+    begin_count_as(monkeypatch, 0.0)
+    async with Saved(V0_3, form).start() as system:
+        assert repr(await system.ref("cart/keys").ask(Get("count"))) == "2"
+        assert repr(await system.ref("cart/new").ask("add")) == "1.0"  # This activates the newest format.
+        assert repr(await system.ref("cart/keys").ask("add")) == "3"
+        assert repr(await system.ref("cart/keys").ask("add")) == "4"
+
+
+@pytest.mark.parametrize(
+    ("migrate", "expected"),
+    [(lambda stored: stored | {"count": stored["count"] / 100}, 0.02), (lambda stored: stored, 2)],
+    ids=["converts", "leaves"],
+)
+async def test_migrate_sees_a_number_of_another_type(virtual_time, monkeypatch, migrate, expected):
+    """[ACTOR-95]"""
+    begin_count_as(monkeypatch, 0.0)
+    monkeypatch.setattr(Cart, "migrate", staticmethod(migrate), raising=False)
+    async with Saved(V0_3, "backup").start() as system:
+        assert await system.ref("cart/keys").ask(Get("count")) == expected
+
+
+class Total(casty.ReplicatedActor[int]):
+    """A class with only scalars, whose records have no metadata in any release."""
+
+    def __init__(self, initial):
+        self.total = initial
+
+    async def receive(self, msg, ctx):
+        self.total += msg
+
+
+def test_a_number_stored_after_the_upgrade_needs_migrate(tmp_path):
+    """[ACTOR-95] Cents must not turn into euros just because the cluster once ran 0.3."""
+
+    def declare(system, initial):
+        setup(system)
+        system.replicate("total", Total, initial=initial)
+
+    async def write():
+        await asyncio.sleep(BACKUP_TIME)
+        V0_3.unpack_directory()
+        system = casty.DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+        declare(system, 0)
+        async with system:
+            await system.ref("total/ann").ask(1250)
+            await cli(system, "backup", "create", str(tmp_path / "backup"))
+
+    run(write)
+    with pytest.raises(AssertionError, match=r"total/ann .*type int; expected Decimal"):
+        check_backup(tmp_path / "backup", lambda system: declare(system, Decimal(0)))
 
 
 @pytest.mark.extended

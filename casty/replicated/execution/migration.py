@@ -37,11 +37,17 @@ class MigratedState(NamedTuple):
 class Migration:
     """Migrates one actor's stored record, given the record's attribute names and type metadata."""
 
-    __slots__ = ("_class", "_metadata", "_stored")
+    __slots__ = ("_class", "_may_be_from_0_3", "_metadata", "_stored")
 
     def __init__(
-        self, actor_class: ActorClass, stored: Collection[str], metadata: Mapping[str, TypeMetadata]
+        self,
+        actor_class: ActorClass,
+        stored: Collection[str],
+        metadata: Mapping[str, TypeMetadata],
+        *,
+        may_be_from_0_3: bool,
     ) -> None:
+        self._may_be_from_0_3 = may_be_from_0_3
         self._class = actor_class
         self._stored = stored
         self._metadata = metadata
@@ -70,8 +76,8 @@ class Migration:
             values = self._migrated(values, unread, may_repeat=not mismatches)
         elif (mismatches := self._convert(values, mismatches)) and self._class.migrate is not None:
             values = self._migrated(values, unread, may_repeat=False)
-        elif mismatches:
-            raise self._mismatch_error(mismatches)
+        else:
+            self._reject_mismatches(values, mismatches)
         kept = [key for name, key in keys.items() if name in unread and name not in values]
         if looks_renamed([*(keys.get(name, name) for name in values), *kept], self._class.attributes):
             raise self._rename_error({*values, *unread})
@@ -142,8 +148,7 @@ class Migration:
         self._convert(migrated, self._class.mismatches(migrated, old_metadata))
         # `migrate`, like `receive`, may give a value that it creates any type.
         mismatches = self._class.mismatches(migrated, own_metadata | old_metadata)
-        if mismatches:
-            raise self._mismatch_error(mismatches)
+        self._reject_mismatches(migrated, mismatches)
         # Check now that the result can be saved. A later failure would be blamed on the message.
         if not (may_repeat and migrated.keys() <= values.keys()):
             if shared := shared_object(migrated):
@@ -172,8 +177,15 @@ class Migration:
             remedy = "rename or remove the old attributes in"
         return self._error(f"that looks like a rename. {advice}. Otherwise, {remedy} {_MIGRATE}")
 
-    def _mismatch_error(self, mismatches: Mapping[str, str]) -> ShapeError:
-        name, why = next(iter(mismatches.items()))
+    def _reject_mismatches(self, values: Values, mismatches: Mapping[str, str]) -> None:
+        """Raise ShapeError for a value that still has the wrong type, unless it is a number from Casty 0.3."""
+        for name, why in mismatches.items():
+            # In such a record, 4.5 in an attribute that begins as 0 does not show that the class has changed.
+            # The class may have changed all the same, which is why `migrate` sees the value first.
+            if not (self._may_be_from_0_3 and self._class.types[name].was_untyped_in_0_3(values[name])):
+                raise self._mismatch_error(name, why)
+
+    def _mismatch_error(self, name: str, why: str) -> ShapeError:
         remedy = f"convert it in {_MIGRATE}"
         if self._class.types[name].cls is Table:
             remedy += ", which must make a new Table from the old `items()`"

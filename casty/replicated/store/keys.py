@@ -4,6 +4,7 @@ The first byte of a key selects its key space. Below, 0 is a zero byte and "type
 
 Key                                Value
 $format                            the active store format; see `casty.wire.store_formats`
+$untyped                           the store's last revision in format 4; see `may_be_from_0_3`
 a actor                            the actor's record: its latest revision and its attributes
 r actor 0 table key                a table row
 t actor 0 time revision            a timer
@@ -43,7 +44,9 @@ from casty.raft.types import Millis
 from casty.replicated.store.ids import derive
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
 from casty.serialization.packing import pack, unpack, unpack_small
+from casty.wire import store_formats
 
+UNTYPED: Final = b"$untyped"
 ACTORS: Final = b"a"
 ROWS: Final = b"r"
 TIMERS: Final = b"t"
@@ -142,6 +145,19 @@ def split_record(record: bytes) -> tuple[Attributes, dict[str, TypeMetadata]]:
     if METADATA in fields:
         return fields, fields.pop(METADATA)
     return fields, {}
+
+
+def may_be_from_0_3(record: bytes, data: OrderedMap) -> bool:
+    """Return whether Casty 0.3, which did not record the types of numbers, may have written an actor's record.
+
+    The record alone cannot tell, because later releases also omit the shape of a class that has only scalars.
+    But 0.3 knew only store format 4, and the leader that ends that format records its last revision.
+    """
+    if SHAPE in split_record(record)[1]:
+        return False
+    if store_formats.active_in(data) == store_formats.INITIAL:
+        return True
+    return version_of(record) <= (data.get(UNTYPED) or b"")
 
 
 def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:

@@ -10,9 +10,11 @@ from typing import ClassVar, Final
 from casty.base.sorted_map import OrderedMap
 from casty.raft.types import Index, Millis
 from casty.replicated.store import change_index
+from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, IDEMPOTENCY, INDEX_ENTRIES, JOBS, OUTBOX, PROGRESS, ROWS, TIMERS
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import WRITE_BYTES, Batch, Store, Writes
+from casty.wire import store_formats
 
 _OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + PROGRESS + IDEMPOTENCY + INDEX_ENTRIES)
 """The first bytes of the keys that hold users' data. The others are Casty's own bookkeeping."""
@@ -118,6 +120,8 @@ class PendingState(View):
 
     def take_batch(self) -> Batch:
         """Return the collected writes as a batch, and start a new one."""
+        if store_formats.KEY in self._writes.keys:
+            self._record_end_of_format_4()
         batch = Batch(self._previous, self.new_revision(), self.now, self._writes)
         self._previous = batch.revision
         self._forget_applied()
@@ -125,6 +129,12 @@ class PendingState(View):
         self._writes = Writes()
         self.size = 0
         return batch
+
+    def _record_end_of_format_4(self) -> None:
+        """Let the batch that activates a format also say which records Casty 0.3 may have written."""
+        store = self._store
+        if store.revision and store_formats.active_in(store.data) == store_formats.INITIAL:
+            self.set(store_keys.UNTYPED, store.revision)
 
     def follow_move(self) -> None:
         """Rebuild the same contents on top of the store's new map, and release the old one."""
