@@ -7,13 +7,14 @@ import importlib
 import pytest
 
 import casty
+from casty.events import NodeUp
 from casty.serialization.dataclass_codec import is_sendable_class
-from casty.serialization.packing import record_of_packed, split_record
+from casty.serialization.packing import pack, record_of_packed
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from casty.serialization.views import ActorTypes
-from casty.serialization.wire_names import wire_name
-from casty.types import LogPosition
+from casty.serialization.wire_names import RENAMED_RECORDS, wire_name
+from casty.types import LogPosition, Member
 
 RECORDS = {
     "casty.actor": ["Escalate", "Mailbox", "Restart", "Resume", "Stop", "Terminated"],
@@ -45,12 +46,38 @@ def test_public_records_keep_their_wire_names() -> None:
     assert {wire_name(cls) for cls in public if is_sendable_class(cls)} == expected
 
 
+def test_every_earlier_name_leads_to_a_public_record():
+    assert set(RENAMED_RECORDS.values()) <= {
+        f"{module}:{name}" for module in RECORDS for name in RECORDS[module]
+    }
+
+
+POSITION = {"index": 7, "term": 2}
+MEMBER = {"node_id": "n1", "role": "voter", "store_id": b"id", "address": None, "is_connected": True}
+
+
 @pytest.mark.parametrize("mode", [CodecMode.COMMAND, CodecMode.STATE])
-def test_log_position_is_read_under_its_name_in_0_6(mode: CodecMode) -> None:
+@pytest.mark.parametrize(
+    ("name", "fields", "expected"),
+    [
+        ("casty.log.apply.callbacks:LogPosition", POSITION, LogPosition(7, 2)),
+        ("casty.log.callbacks:LogPosition", POSITION, LogPosition(7, 2)),
+        ("casty.replicated.changes.items:Deleted", {"key": "k", "cursor": "c"}, casty.Deleted("k", "c")),
+        ("casty.cluster.services.events:NodeUp", {"node_id": "n1"}, NodeUp("n1")),
+        (
+            "casty.cluster.admin:Member",
+            MEMBER | {"match": 1, "lag": 0, "silent": 0.5},
+            Member("n1", "voter", b"id", None, True, 1, 0, 0.5),
+        ),
+        (
+            "casty.actor:Restart",
+            {"times": 5, "within": 60.0, "pause": 2.0, "pause_max": 10.0, "siblings": False},
+            casty.Restart(delay=2.0),
+        ),
+    ],
+)
+def test_a_record_is_read_under_its_earlier_names(mode, name, fields, expected):
     types = TypeRegistry()
-    types.register(LogPosition)
+    types.register(type(expected))
     codec = ValueCodec(ActorTypes(types), mode)
-    position = LogPosition(index=7, term=2)
-    record = split_record(codec.encode(position), [wire_name(LogPosition)])
-    assert record is not None
-    assert codec.decode(record_of_packed("casty.log.apply.callbacks:LogPosition", record[1])) == position
+    assert codec.decode(record_of_packed(name, {key: pack(fields[key]) for key in fields})) == expected
