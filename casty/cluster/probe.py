@@ -83,5 +83,7 @@ class Probe:
         else:
             applied = host.applier.in_store.value
         if applied < self._commits[0]:
+            if applied < raft.snapshot_index and host.applier.unrestored:
+                return "it is catching up: it is restoring a snapshot"
             return f"it is catching up: {raft.leader_commit - applied:,} entries are not applied yet"
         return self._check.not_ready_reason or None

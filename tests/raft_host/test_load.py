@@ -9,10 +9,12 @@ from random import Random
 import pytest
 
 from casty import DistributedActorSystem, OverloadedError, testing
+from casty.cli.main import main
 from casty.raft_host.apply.backlog import MEMORY_BYTES_MAX
 from casty.raft_host.apply.callback_applier import AHEAD_MAX
 from casty.raft_host.apply.snapshotter import SNAPSHOT_BYTES
 from tests.cluster.harness import cluster, until
+from tests.compatibility.releases import DATA, Release, write_directory
 from tests.raft_host.appliers import bench
 from tests.raft_host.harness import raft_of
 
@@ -107,6 +109,31 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
         go.set()
         await b.applied(2)
         b.applier.check_overload(0, 0.0)
+
+
+def test_a_snapshot_that_is_being_restored_does_not_count_as_waiting_commands(tmp_path):
+    """COMMIT-4: The log of a restored cluster begins at a huge index, and no command precedes it."""
+    assert main(["restore", str(Release(1, 8).backup), str(tmp_path / "data"), "--node-id", "n1"]) == 0
+    files = {file.name: file.read_bytes() for file in (tmp_path / "data").iterdir()}
+    seen = []
+
+    async def restore_slowly(data):
+        await asyncio.sleep(5)
+        seen.append("the snapshot")
+
+    async def check():
+        write_directory(DATA, files)
+        system = DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+        system.set_apply_callback(seen.append)
+        system.set_snapshot_callbacks(lambda: b"", restore_slowly)
+        async with system:
+            await until(lambda: system.is_leader)
+            await asyncio.sleep(1)
+            assert system.health().reason.endswith("it is restoring a snapshot")
+            assert await system.append_command("first", timeout=20)
+
+    testing.run(check)
+    assert seen == ["the snapshot", "first"]
 
 
 async def test_members_take_their_snapshots_at_different_times() -> None:
