@@ -8,7 +8,7 @@ values. It omits annotations, which griffe does not compare; `tests/typing` cove
 
 The check enforces `casty/docs/reference/compatibility.md`. The changelog must list each breaking change:
 
-- under "Breaking changes" in a major release, and under "Deprecated" in an earlier minor release; or
+- under "Breaking changes" in a major release; or
 - under "Breaking changes for safety" in any release, if it closes a security hole or prevents data loss; or
 - in a provisional module, or up to 1.0.0, under "Breaking changes" in a minor release.
 
@@ -246,7 +246,6 @@ def _listed_names(entry: str, heading: str) -> list[set[str]]:
 
 def _allowed_names(changelog: str, since: Minor, current: Minor, *, is_provisional: bool) -> list[set[str]]:
     """Return the identifiers of each listed change that the policy allows between two minor versions."""
-    deprecated: list[set[str]] = []
     breaking: list[set[str]] = []
     for_safety: list[set[str]] = []
     for release, entry in _sections(changelog, "##"):
@@ -256,18 +255,12 @@ def _allowed_names(changelog: str, since: Minor, current: Minor, *, is_provision
         is_later = release == "Unreleased" or _minor(release) > since
         if is_later or (is_patch and _minor(release) == since):
             for_safety += _listed_names(entry, "Breaking changes for safety")
-        if is_patch:
-            continue
-        if is_later:
+        if is_later and not is_patch:
             breaking += _listed_names(entry, "Breaking changes")
-        else:
-            deprecated += _listed_names(entry, "Deprecated")
 
-    if is_provisional or (since < FIRST_STABLE and current <= FIRST_STABLE):
-        return for_safety + breaking
     next_major = (since[0] + 1, 0)
-    if current == next_major:
-        return for_safety + [change & warning for change in breaking for warning in deprecated]
+    if is_provisional or current < FIRST_STABLE or current == next_major:
+        return for_safety + breaking
     return for_safety
 
 
@@ -313,8 +306,8 @@ def main() -> None:
     problems = check(PUBLIC, casty.__version__, SNAPSHOTS, CHANGELOG.read_text(encoding="utf-8"))
     if problems:
         advice = (
-            "Undo these changes. Only a major release may break the API, after a deprecation, unless security "
-            "or data is at stake. See tests/compatibility/api.py for how to list such a change in CHANGELOG.md."
+            "Undo these changes. Only a major release may break the API, unless security or data is at stake. "
+            "See tests/compatibility/api.py for how to list such a change in CHANGELOG.md."
         )
         sys.exit("\n".join([*problems, advice]))
     print("The API follows the compatibility policy.")

@@ -130,9 +130,6 @@ def test_a_new_snapshot_does_not_hide_a_removal(snapshots: Path) -> None:
     assert api.check(changed, "0.5.0", snapshots, "") == ["shop.connect: Public object was removed since 0.4"]
 
 
-REMOVED_IN_2 = changelog("`connect`", "2.0.0")
-
-
 @pytest.mark.parametrize(
     ("previous", "version", "text", "is_allowed"),
     [
@@ -141,11 +138,11 @@ REMOVED_IN_2 = changelog("`connect`", "2.0.0")
         ("0.6.0", "1.1.0", changelog("`connect`", "1.1.0"), False),
         ("1.0.0", "1.0.0", changelog("`connect`"), False),
         ("1.1.0", "1.2.0", changelog("`connect`") + changelog("`connect`", "1.1.0", "Deprecated"), False),
-        ("1.2.0", "2.0.0", REMOVED_IN_2, False),
-        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "1.1.0", "Deprecated"), True),
-        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`Client`", "1.1.0", "Deprecated"), False),
-        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "1.2.1", "Deprecated"), False),
-        ("1.2.0", "2.0.0", REMOVED_IN_2 + changelog("`connect`", "2.0.0", "Deprecated"), False),
+        ("1.2.0", "2.0.0", changelog("`connect`", "2.0.0"), True),
+        ("1.2.0", "2.0.0.dev0", changelog("`connect`"), True),
+        ("1.2.0", "2.0.0", changelog("`Client`", "2.0.0"), False),
+        ("2.0.0", "2.0.0", changelog("`connect`"), False),
+        ("2.0.0", "2.1.0", changelog("`connect`", "2.1.0"), False),
         ("1.2.0", "2.0.0", changelog("`connect`", "1.1.0", "Deprecated"), False),
         ("1.2.0", "1.2.1", changelog("`connect`", "1.2.1", "Breaking changes for safety"), True),
         ("1.2.0", "1.3.0", changelog("`connect`", "1.3.0", "Breaking changes for safety"), True),
@@ -153,7 +150,7 @@ REMOVED_IN_2 = changelog("`connect`", "2.0.0")
         ("1.2.0", "1.3.0", changelog("`connect`", "1.3.0", "Security"), False),
     ],
 )
-def test_after_1_0_a_removal_needs_a_major_release_and_a_deprecation(
+def test_after_1_0_a_removal_needs_a_major_release_that_lists_it(
     tmp_path: Path, previous: str, version: str, text: str, is_allowed: bool
 ) -> None:
     api.write(library(LIBRARY), previous, tmp_path)
