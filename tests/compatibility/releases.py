@@ -1,4 +1,17 @@
-"""Locates the fixtures of each minor release."""
+"""Locates the fixtures. There is one for each version of a format, named after the release that wrote it.
+
+Files                           Releases    Format
+backup, data.zip, jobs.json     0.3         file format 5; store format 4, without the types of numbers
+                                0.4         file format 6; store format 4
+                                0.5, 1.8    store format 5; 1.8 has the kinds of record that 0.5 lacked
+archive.zip                     0.5, 0.6    archive format 1, without and with the records of its owners
+owners.zip                      0.6         an archive that has changed owners
+certificates.zip                0.6         certificates with limited access, and a revocation
+authority.zip                   0.2, 1.0    the directory of a CA, without and with copies of what it has issued
+results.zip, baseline.toml      0.1         a run of the conformance suite, and a baseline for `--expect`
+
+`workflows` has the stored workflow instances, and `conversion` has file formats 1 to 4.
+"""
 
 from __future__ import annotations
 
@@ -45,27 +58,18 @@ class Release(NamedTuple):
 
     @property
     def archive(self) -> Path:
-        """The path of a ZIP file with the continuous backup that the release wrote. It exists from 0.5 on."""
+        """The path of a ZIP file with the continuous backup that the release wrote."""
         return self.backup.with_suffix(".archive.zip")
 
     @property
     def owners(self) -> Path:
-        """The path of a ZIP file with an archive that has changed owners. It exists from 0.6 on."""
+        """The path of a ZIP file with an archive that has changed owners."""
         return self.backup.with_suffix(".owners.zip")
 
     @property
     def certificates(self) -> Path:
-        """The path of a ZIP file with certificates that the release issued. It exists from 0.6 on."""
+        """The path of a ZIP file with certificates that the release issued."""
         return self.backup.with_suffix(".certificates.zip")
-
-    @property
-    def files(self) -> list[Path]:
-        files = [self.backup, self.directory, self.job_ids]
-        if self >= Release(0, 5):
-            files.append(self.archive)
-        if self >= Release(0, 6):
-            files += [self.owners, self.certificates]
-        return files
 
     def unpack_directory(self) -> None:
         """Copy the release's data directory to the simulated disk."""
@@ -74,7 +78,16 @@ class Release(NamedTuple):
 
 
 CURRENT = Release(*map(int, casty.__version__.split(".")[:2]))
-RELEASES = sorted(Release(*map(int, file.stem[1:].split("_"))) for file in FOLDER.glob("v*.backup"))
+
+
+def releases_with(suffix: str) -> list[Release]:
+    """Return the releases that have a fixture whose name ends with `suffix`, oldest first."""
+    names = [file.name.removesuffix(suffix) for file in FOLDER.glob(f"v*{suffix}")]
+    return sorted(Release(*map(int, name[1:].split("_"))) for name in names)
+
+
+RELEASES = releases_with(".backup")
+"""The releases that have a backup and a data directory."""
 
 
 def read_directory() -> dict[str, bytes]:

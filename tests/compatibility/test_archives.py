@@ -1,8 +1,9 @@
-"""Tests that backup archives from each release since 0.5 can be listed, verified, exported and restored."""
+"""Tests that backup archives of each format can be listed, verified, exported and restored."""
 
 from __future__ import annotations
 
 import asyncio
+import gzip
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -14,14 +15,16 @@ from zipfile import ZipFile
 
 import pytest
 
+import casty
 from casty import DistributedActorSystem, UnusableStorageError
+from casty.archive import chains
 from casty.archive.bucket import Folder
 from casty.archive.records import OwnerRecords
 from casty.cli.main import main
 from casty.testing import check_backup, run
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import Find
-from tests.compatibility.releases import DATA, RELEASES, Release, write_directory
+from tests.compatibility.releases import DATA, Release, releases_with, write_directory
 from tests.compatibility.shop import Get
 from tests.compatibility.write_since_0_6 import OTHER_CLUSTER
 
@@ -37,7 +40,7 @@ class State(NamedTuple):
     """The time in seconds since 1970, or None for the end of the lineage."""
     cart_count: int
     product: str | None
-    """The name of the only product, or None before the activation of the newest store format."""
+    """The name of the only product, or None before there is one."""
     commands: list[str]
 
     def __str__(self) -> str:
@@ -73,13 +76,13 @@ FORKING_RELEASE = Release(0, 5)
 
 FORK_STATE = State("fork", None, 4, "avocado", ["first"])
 
-ARCHIVING_RELEASES = [release for release in RELEASES if release >= Release(0, 5)]
+ARCHIVING_RELEASES = releases_with(".archive.zip")
 
 every_state = pytest.mark.parametrize(
     ("release", "state"), [*product(ARCHIVING_RELEASES, STATES), (FORKING_RELEASE, FORK_STATE)], ids=str
 )
 every_archive = pytest.mark.parametrize("release", ARCHIVING_RELEASES, ids=str)
-since_0_6 = pytest.mark.parametrize("release", [each for each in RELEASES if each >= Release(0, 6)], ids=str)
+since_0_6 = pytest.mark.parametrize("release", releases_with(".owners.zip"), ids=str)
 
 
 @pytest.fixture
@@ -103,6 +106,18 @@ def setup(system: DistributedActorSystem) -> list[str]:
     return shop.setup(system)
 
 
+def test_every_released_format_has_a_fixture():
+    """If this fails at a release, run `python -m tests.compatibility.write archive`, and commit the file."""
+    expected = set(range(1, chains.FORMAT + 1))
+    if "dev" in casty.__version__:  # The newest format may still change.
+        expected.remove(chains.FORMAT)
+    for release in ARCHIVING_RELEASES:
+        with ZipFile(release.archive) as files:
+            log = files.read(next(name for name in files.namelist() if "/log-" in name))
+        expected.discard(int.from_bytes(gzip.decompress(log).removeprefix(b"castyarc")[:4]))
+    assert not expected
+
+
 @every_archive
 def test_every_chain_is_listed_under_its_history(
     release: Release, archive: Path, capsys: pytest.CaptureFixture[str]
@@ -112,9 +127,9 @@ def test_every_chain_is_listed_under_its_history(
     forks = 1 if release == FORKING_RELEASE else 0
     assert output.count("History ") == 1 + forks
     assert "hole" not in output
-    chains = list(archive.glob("[0-9]*-*"))
-    assert len(chains) == 2 + forks
-    for chain in chains:
+    found = list(archive.glob("[0-9]*-*"))
+    assert len(found) == 2 + forks
+    for chain in found:
         assert chain.name[-8:] in output
 
 
@@ -155,7 +170,7 @@ def test_export_and_check_backup_see_the_selected_state(state: State, archive: P
 
 @pytest.mark.extended
 @every_state
-@pytest.mark.slow_except("*-40", "*-end", "1.3-*")
+@pytest.mark.slow_except("*-40", "*-end", "0.6-*")
 def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
     directory = tmp_path / "data"
     assert main(["restore", str(archive), str(directory), "--node-id", "n1", *state.options(archive)]) == 0

@@ -1,4 +1,4 @@
-"""Every kind of record in the backup and the data directory of each release still works."""
+"""Every kind of record in the backup and the data directory of each format still works."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from zipfile import ZipFile
@@ -26,6 +25,8 @@ from casty.replicated.indexes.status import describe_indexes
 from casty.replicated.leader.stored_collisions import actor_groups, member_groups
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots
+from casty.storage.record_codec import FORMAT, unpack_segment_header
+from casty.storage.records import scan_one
 from casty.testing import check_backup
 from casty.wire import store_formats
 from tests.compatibility import catalog
@@ -39,7 +40,7 @@ from tests.compatibility.catalog import (
     SharedBarcodeProduct,
     Till,
 )
-from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
+from tests.compatibility.releases import DATA, RELEASES, Release
 from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
 from tests.replicated.inside import store_of
 from tests.sharding.inside import host_leases_of, tables_of
@@ -89,13 +90,13 @@ class Saved(NamedTuple):
 def since(oldest: Release) -> list[Any]:
     """Return the parameters of the `saved` fixture for `oldest` and all later releases.
 
-    `.ci/run` tests the oldest backup, and the previous release's data directory.
+    `.ci/run` tests the oldest backup, and the newest data directory.
     """
     releases = [release for release in RELEASES if release >= oldest]
     first, *others = [Saved(release, form) for release in releases for form in ("backup", "directory")]
     parameters: list[Any] = [first]
     for saved in others:
-        is_upgrade = saved == Saved(RELEASES[-2], "directory")
+        is_upgrade = saved == Saved(RELEASES[-1], "directory")
         parameters.append(pytest.param(saved, marks=pytest.mark.extended if is_upgrade else pytest.mark.slow))
     return parameters
 
@@ -449,12 +450,18 @@ async def test_a_collision_with_a_sent_class_does_not_apply_to_states(saved: Sav
         assert not any("billing:Size" in group for group in actor_groups(data, name))
 
 
-def test_the_current_release_has_fixtures() -> None:
-    missing = [file.name for file in CURRENT.files if not file.exists()]
-    assert not missing, "run `python -m tests.compatibility.write`, and commit the files"
+def file_format_of(release: Release) -> int:
+    with ZipFile(release.directory) as files:
+        segment = next(name for name in files.namelist() if name.endswith((".log", ".open")))
+        return unpack_segment_header(scan_one(files.read(segment))[0].payload).format
 
 
-def test_no_release_since_0_3_has_lost_its_fixtures() -> None:
-    assert RELEASES[0] == Release(0, 3)
-    for (major, minor), following in pairwise(RELEASES):
-        assert following in (Release(major, minor + 1), Release(major + 1, 0))
+def test_every_released_format_has_a_fixture() -> None:
+    """If this fails at a release, run `python -m tests.compatibility.write data`, and commit the files."""
+    file_formats = set(range(5, FORMAT + 1))
+    stores = set(store_formats.supported())
+    if "dev" in casty.__version__:  # The newest formats may still change.
+        file_formats.remove(FORMAT)
+        stores.remove(store_formats.newest())
+    assert file_formats <= {file_format_of(release) for release in RELEASES}
+    assert stores <= {store_formats.active_in(open_backup(release.backup).data) for release in RELEASES}

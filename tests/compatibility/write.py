@@ -1,4 +1,4 @@
-"""Write the current release's fixtures: `python -m tests.compatibility.write`.
+"""Write the fixture of a new format: `python -m tests.compatibility.write KIND`.
 
 The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
 new kind of record, write one here and check it in `test_releases.py`, `test_archives.py` or
@@ -7,6 +7,7 @@ new kind of record, write one here and check it in `test_releases.py`, `test_arc
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import logging
@@ -77,7 +78,7 @@ async def save_job_ids(system: DistributedActorSystem) -> None:
     CURRENT.job_ids.write_text(json.dumps(ids, indent=2) + "\n")
 
 
-async def main() -> None:
+async def write_cluster() -> None:
     cluster = Cluster()
     system = await cluster.start(1, write_since_0_5.setup_without_barcode_index)
     await cluster.run_on("n1", lambda node: node.append_command(f"written by {CURRENT}"))
@@ -121,14 +122,27 @@ async def main() -> None:
     await save_job_ids(system)
 
 
-if __name__ == "__main__":
-    names = ", ".join(file.name for file in CURRENT.files)
-    if any(file.exists() for file in CURRENT.files):
-        sys.exit(f"{CURRENT} already has fixtures. If it has not been released yet, delete {names} and retry.")
-    logging.disable()  # The dead letters and failed attempts are intended.
+def write_data() -> None:
     with casty.testing.expect_failure(Exception, match="cart is empty|gave up"):
-        run(main)
-    run(write_since_0_5.write_archive)
-    run(write_since_0_6.write_owners)
-    write_since_0_6.write_certificates()
+        run(write_cluster)
+
+
+KINDS = {
+    "data": (write_data, [CURRENT.backup, CURRENT.directory, CURRENT.job_ids]),
+    "archive": (lambda: run(write_since_0_5.write_archive), [CURRENT.archive]),
+    "owners": (lambda: run(write_since_0_6.write_owners), [CURRENT.owners]),
+    "certificates": (write_since_0_6.write_certificates, [CURRENT.certificates]),
+}
+"""For each kind of fixture, the function that writes it, and the files that it consists of."""
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Write the fixture of a new format.", allow_abbrev=False)
+    parser.add_argument("kind", choices=KINDS)
+    write, files = KINDS[parser.parse_args().kind]
+    names = ", ".join(file.name for file in files)
+    if any(file.exists() for file in files):
+        sys.exit(f"{CURRENT} already has this fixture. If it has not been released, delete {names} and retry.")
+    logging.disable()  # The dead letters and failed attempts are intended.
+    write()
     print(f"Wrote {names}.")

@@ -16,7 +16,6 @@ from tests.archive.faulty_bucket import FaultyBucket
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
 from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, write_zip
-from tests.replicated.inside import allow_format_5, keep_format_4
 
 
 def setup(system: DistributedActorSystem) -> None:
@@ -72,7 +71,6 @@ def read_mapped_files() -> dict[str, bytes]:
 async def write_archive() -> None:
     """Write this release's archive fixture, which has two backups, each followed by its log.
 
-    The cluster starts with the oldest store format, so the first log includes the switch to a newer one.
     `test_archives.py` lists what the archive holds at each time.
     """
     loop = asyncio.get_running_loop()
@@ -91,7 +89,6 @@ async def write_archive() -> None:
             await sleep_until(15)
             await system.ref("cart/counted").ask("add")
             await sleep_until(25)
-            allow_format_5(system)
             await system.ref("product/a").ask(Describe("apple", 1, VALUES))
             await sleep_until(35)
             await system.ref("cart/counted").ask("add")
@@ -112,7 +109,6 @@ async def archiving_node(directory: Path) -> AsyncGenerator[DistributedActorSyst
     system = DistributedActorSystem(
         "127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=directory, archive="s3://backups/shop"
     )
-    keep_format_4(system)
     setup(system)
     async with system:
         await system.wait_ready()
