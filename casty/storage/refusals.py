@@ -25,10 +25,12 @@ class UnsupportedFormatError(Exception):
 
     def __init__(self, found: int, oldest: int, newest: int) -> None:
         self.is_older = found < oldest
-        which = "an older" if self.is_older else "a newer"
+        which = (
+            "an older version wrote it" if self.is_older else "a newer version wrote it, so use that version"
+        )
         super().__init__(
             f"has format {found}, and this version of Casty reads formats {oldest} to {newest}. "
-            f"Keep it: {which} version wrote it, so use that version"
+            f"Keep it: {which}"
         )
 
 
@@ -64,9 +66,26 @@ def remedy(directory: Path, node_id: str, snapshot: Path | None = None) -> str:
 
 
 def unsupported_format(path: Path, error: UnsupportedFormatError) -> UnusableStorageError:
-    """Return the error for an intact directory written by an incompatible release (STORE-3)."""
+    """Return the error for an intact file in a data directory that an incompatible release wrote (STORE-3)."""
     if error.is_older:
-        remedy = "this version cannot convert it: start a new cluster with empty directories, and copy the data"
+        command = conversion_command(path.parent, Path(f"{path.parent}.converted"))
+        remedy = f"convert the directory with `{command}`, and start the node on the new one"
     else:
         remedy = "to change the version of a member, start it with another, empty directory and replace it"
     return UnusableStorageError(f"{path}: {error}; {remedy}")
+
+
+def unsupported_backup(path: Path, error: UnsupportedFormatError) -> UnusableStorageError:
+    """Return the error for an intact backup that an incompatible release wrote."""
+    remedy = "; `casty restore` converts it into a new data directory" if error.is_older else ""
+    return UnusableStorageError(f"{path}: {error}{remedy}")
+
+
+def is_older_format(error: UnusableStorageError) -> bool:
+    """Return whether a file was refused because it must be converted first."""
+    return isinstance(error.__cause__, UnsupportedFormatError) and error.__cause__.is_older
+
+
+def conversion_command(source: Path, destination: Path) -> str:
+    """Return the command that converts a data directory of an older format."""
+    return f"casty recover {shell_word(str(source))} --new-cluster --convert-to {shell_word(str(destination))}"
