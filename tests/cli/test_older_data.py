@@ -1,4 +1,4 @@
-"""A data directory or a backup of Casty 0.2 is refused with a clear error, and no byte of it changes (STORE-3).
+"""A directory or a backup of Casty 0.2 is refused until it is converted, and no byte of it changes (STORE-3).
 
 Casty 0.2.0 wrote the files in the archive: one node with replicated actors was backed up, and later killed.
 """
@@ -14,11 +14,14 @@ import pytest
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_USAGE
 from casty.cli.main import main
 from casty.errors import UnusableStorageError
+from casty.storage.record_codec import FORMAT
 from casty.testing import check_backup
 from tests.cli.commands import casty, casty_until
 from tests.processes.nodes import ALONE, node
 
-WORDS = "has format 4, and this version of Casty reads formats 5 to 6. Keep it: an older version wrote it"
+WORDS = (
+    f"has format 4, and this version of Casty reads formats 5 to {FORMAT}. Keep it: an older version wrote it"
+)
 
 
 def state_of(folder: Path) -> dict[Path, object]:
@@ -48,7 +51,6 @@ def old(tmp_path: Path) -> Iterator[Path]:
         "node --persistence-dir {}/data",
         "node --persistence-dir {}/data --node-id n1",
         "recover {}/data --new-cluster --yes",
-        "restore {}/backup {}/new --node-id n1",
         "backup verify {}/backup",
     ],
 )
@@ -59,6 +61,7 @@ def test_commands_refuse_data_from_casty_0_2(
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
     assert WORDS in err
+    assert ("`casty restore` converts it" if "verify" in command else "--convert-to") in err
 
 
 def test_check_backup_refuses_the_backup(old: Path) -> None:
