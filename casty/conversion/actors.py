@@ -24,8 +24,6 @@ from casty.replicated.store.keys import Channel, DeadLetterRecord, OutboxMessage
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
 from casty.serialization.packing import is_array, is_map, is_packed_map, pack, split_map, unpack
 
-ANY_TYPE = "*"
-
 
 class Actors:
     """Collects the keys of the new store. `revisions` yields revisions that the old data does not have."""
@@ -80,7 +78,7 @@ class Actors:
     def _add_actor(self, address: str, revision: bytes, attributes: Mapping[Any, bytes | int]) -> None:
         # Without this, a value whose type differs from the initial value's would look like another version's.
         names = [name for name, value in attributes.items() if isinstance(value, bytes)]
-        metadata = {name.removesuffix(keys.UNKNOWN_SUFFIX): (ANY_TYPE, ()) for name in names}
+        metadata = {name.removesuffix(keys.UNKNOWN_SUFFIX): (keys.ANY_TYPE, ()) for name in names}
         record = pack({**attributes, keys.METADATA: metadata})
         self.writes.keys[keys.actor_key(_checked(address))] = revision + record
 

@@ -10,7 +10,7 @@ from casty.errors import SerializationError
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.execution.actor_class import ActorClass, Values
 from casty.replicated.execution.attribute_types import shared_object
-from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
+from casty.replicated.store.keys import ANY_TYPE, NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
 from casty.serialization.dataclass_codec import listed
 from casty.serialization.migration import StoredValues
 from casty.serialization.stored_names import rename_advice
@@ -180,6 +180,8 @@ class Migration:
     def _reject_mismatches(self, values: Values, mismatches: Mapping[str, str]) -> None:
         """Raise ShapeError for a value that still has the wrong type, unless it is a number from Casty 0.3."""
         for name, why in mismatches.items():
+            if self._metadata.get(name, NO_METADATA)[0] == ANY_TYPE:
+                continue
             # In such a record, 4.5 in an attribute that begins as 0 does not show that the class has changed.
             # The class may have changed all the same, which is why `migrate` sees the value first.
             if not (self._may_be_from_0_3 and self._class.types[name].was_untyped_in_0_3(values[name])):

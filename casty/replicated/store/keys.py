@@ -106,6 +106,8 @@ METADATA: Final = ""
 SHAPE: Final = ""
 """The metadata entry that holds the `ActorClass.shape` of the class that wrote the record."""
 NO_METADATA: Final[TypeMetadata] = ("", ())
+ANY_TYPE: Final = "*"
+"""The declared type of an attribute that was converted from Casty 0.1 or 0.2, which did not check types."""
 
 
 # ------------------------------------------------------------------------------------------------------ actors

@@ -164,6 +164,14 @@ async def test_logged_messages_are_refused_with_commands_that_work(
         assert [await system.ref(f"counter/{key}").ask(0) for key in ("ann", LONG_KEY)] == counters
 
 
+@pytest.mark.parametrize("number", [3, 4])
+async def test_an_attribute_keeps_a_value_of_another_type_than_its_initial_one(number, tmp_path):
+    assert convert(unpack(number, tmp_path) / "without_messages", tmp_path / "new") == 0
+    for _ in range(2):  # the second start reads what the first has saved
+        async with started(tmp_path / "new", initial="nothing") as (system, _):
+            assert await system.ref("counter/ann").ask(0) == [1, 2]
+
+
 def flip(file, offset):
     data = bytearray(file.read_bytes())
     data[offset] ^= 1
