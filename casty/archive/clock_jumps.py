@@ -6,7 +6,7 @@ them out.
 
 In the log, a jump looks exactly like an idle period. A leader that notices one therefore stores an empty object
 named `clock-REAL-CLUSTER` beside the current backup, where REAL is the real time and CLUSTER is the cluster's,
-in Unix milliseconds. The object expires with that backup, and Casty 0.5 ignores it.
+in Unix milliseconds. The object expires with that backup.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import contextlib
 from functools import cached_property, partial
 from typing import Final, NoReturn
 
-from casty.archive import chains, continuity, timelines
+from casty.archive import continuity, timelines
 from casty.archive.bucket import Bucket
 from casty.archive.calls import BucketCalls
 from casty.archive.chains import Chain
@@ -54,8 +54,6 @@ class Ownership:
         """The last term in which this member has compared the archive with its log."""
         self._expected: set[Chain] = set()
         """The backups that existed at the start of `_term`, and those begun or continued here since."""
-        self._lineage: str | None = None
-        """The lineage that this member last chose."""
 
     @property
     def member(self) -> OwnerId:
@@ -89,9 +87,10 @@ class Ownership:
                 with contextlib.suppress(OSError):  # a copy may have read-only credentials
                     await self._calls.run(partial(self._records.mark_outlived, outlived, member))
             raise self._refusal(listing.current.damage or "the archive belongs to another cluster")
+        if timelines.is_forked(listing, member.cluster):
+            raise self._refusal(_CONFLICT)
         can_be_copied = self._node.options.directory is not None
-        is_forked = timelines.is_forked(listing, member.cluster)
-        if can_be_copied and listing.current.checks_directories and not is_forked:
+        if can_be_copied and listing.current.checks_directories:
             await self._require_original_directory(listing, member)
         return listing
 
@@ -138,42 +137,19 @@ class Ownership:
             self._term = term
             self._expected = set(listing.chains)
         self._expected.update(head for head, verdict in verdicts.items() if verdict is Verdict.SAME)
-        cluster = self.member.cluster
-        if continuity.has_diverged(listing, cluster, verdicts, self._expected):
+        if continuity.has_diverged(verdicts, self._expected):
             await self._host.read_index()
             if self._raft.term != term:  # an unexpected chain may be that of another leader of this cluster
                 raise NotExecutedError("the leader has changed")
-            await self._report_conflict(listing, max(verdicts))
-        if continuity.is_stopped_by_conflict(listing, cluster, verdicts):
+            await self.report_conflict(listing, max(verdicts))
+        if continuity.is_stopped_by_conflict(listing, verdicts):
             raise self._refusal(_CONFLICT, self._restore_advice(max(verdicts)) if verdicts else "")
-
-    async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
-        """Raise NotOwnerError because the archived log of `chain` differs from this leader's log.
-
-        Only a clone of this cluster can have written it, and that is recorded in the archive first. This does
-        nothing if Casty 0.5 has already archived diverged copies side by side, because all of those may keep
-        writing.
-        """
-        if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
-            await self._report_conflict(listing, chain)
 
     def on_chain_begun(self, chain: Chain) -> None:
         """Remember that this member began a backup chain, so that it is not mistaken for a cloned cluster's."""
         self._expected.add(chain)
 
-    def choose_lineage(self, listing: Listing, verdicts: Verdicts) -> str:
-        """Choose, remember and return the label (lineage) in the names of this leader's backups.
-
-        It is `main`, unless Casty 0.5 has used labels to keep the backups of a cluster and of its clones apart.
-        `verdicts` says whether the newest complete chain of each lineage matches this leader's log.
-        """
-        lineage = continuity.choose_lineage(listing, self.member.cluster, verdicts, self._lineage)
-        if lineage is None:
-            lineage = f"{chains.FORK}{platform.current().random.getrandbits(32):08x}"
-        self._lineage = lineage
-        return lineage
-
-    async def _report_conflict(self, listing: Listing, chain: Chain) -> NoReturn:
+    async def report_conflict(self, listing: Listing, chain: Chain) -> NoReturn:
         """Record in the archive that a copy of this cluster has also written to it, and raise NotOwnerError.
 
         A member cannot tell which of the two is production, so an operator must decide. If the record cannot be

@@ -7,7 +7,7 @@ Each change of owner begins a new *timeline*. In the records' names, `N` is the 
     outlived-N/mark         the owner was still running after it had been replaced
     directories-N/STORAGE   which data directory the member with that storage id uses
 
-Each record is created only if its name is free, and never changes. Casty 0.5 ignores them all.
+Each record is created only if its name is free, and never changes.
 """
 
 from __future__ import annotations

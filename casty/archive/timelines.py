@@ -2,8 +2,7 @@
 
 A *timeline* is the period in which one cluster owns the archive. Timeline 0 belongs to the first cluster that
 stores data, and an operator begins the next one by handing the archive to another cluster. A backup is assigned
-to a timeline by the time in its name, so Casty 0.5, which knows nothing of owners, can still use the same
-files. Times are Unix milliseconds, and ids are in hexadecimal.
+to a timeline by the time in its name. Times are Unix milliseconds, and ids are in hexadecimal.
 """
 
 from __future__ import annotations
@@ -168,8 +167,8 @@ def may_write(listing: Listing, cluster: str) -> bool:
 def is_forked(listing: Listing, cluster: str) -> bool:
     """Return whether the archive holds diverged copies of `cluster` side by side, as Casty 0.5 allowed.
 
-    Only backups since the last change of owner count. All the copies keep archiving until an operator chooses
-    one, because stopping any of them could stop the backups of production.
+    Only backups since the last change of owner count. None of the copies may write until an operator chooses
+    one.
     """
     return len(listing.lineages_of(cluster)) > 1
 

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from casty.archive import continuity, decisions
+from casty.archive import decisions
 from casty.archive.chains import MAIN, StartMarker, digest_of, new_chain
 from casty.archive.decisions import DAY_MS, LOG_BYTES_MIN, Position, Verdict
-from casty.archive.timelines import History, Listing, Timeline
 from casty.raft.types import Entry, EntryKind, Index, Term
 
-FORK = "fork0000000a"
 SAME = Verdict.SAME
 DIFFERENT = Verdict.DIFFERENT
 UNKNOWN = Verdict.UNKNOWN
@@ -52,35 +50,6 @@ def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
     noop = Entry(Term(2), EntryKind.NOOP, b"")
     assert decisions.up_to_last_command([noop, *commands(b"a"), noop]) == [noop, *commands(b"a")]
     assert decisions.verdict_on(StartMarker(Index(7), Index(6), 0, digest_of([])), Index(6), []) is UNKNOWN
-
-
-@pytest.mark.parametrize(
-    ("verdicts", "previous", "expected"),
-    [
-        ({}, None, MAIN),
-        ({}, FORK, MAIN),
-        ({FORK: UNKNOWN}, None, FORK),
-        ({MAIN: UNKNOWN}, None, MAIN),
-        ({MAIN: DIFFERENT, FORK: UNKNOWN}, MAIN, None),
-        ({MAIN: DIFFERENT, FORK: UNKNOWN}, FORK, FORK),
-        ({MAIN: UNKNOWN, FORK: SAME}, MAIN, FORK),
-        ({MAIN: DIFFERENT, FORK: UNKNOWN}, None, None),
-        ({MAIN: UNKNOWN, FORK: UNKNOWN}, MAIN, MAIN),
-        ({MAIN: UNKNOWN, FORK: UNKNOWN}, None, None),
-    ],
-)
-def test_leader_never_guesses_between_lineages(
-    verdicts: dict[str, Verdict], previous: str | None, expected: str | None
-) -> None:
-    """[ACTOR-126] If an archive holds diverged histories (lineages), the leader never guesses which is its own.
-
-    It prefers the one that matches its log, and then the one that it used before, unless that is known to
-    differ. Otherwise it continues none of them.
-    """
-    by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
-    stored = {0: frozenset(History("ab", lineage) for lineage in verdicts)}
-    listing = Listing(tuple(by_chain), (Timeline(0),), stored, frozenset(), frozenset(), {})
-    assert continuity.choose_lineage(listing, "ab", by_chain, previous) == expected
 
 
 @pytest.mark.parametrize(

@@ -176,7 +176,7 @@ async def test_divergence_stops_the_leader_until_a_take_over(
     assert b"production's" in contents(bucket)
 
 
-@pytest.mark.parametrize("cause", ["conflict", "fork", "second cluster", "damaged record"])
+@pytest.mark.parametrize("cause", ["conflict", "second cluster", "damaged record"])
 async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_everything(
     cluster: Cluster, bucket: FaultyBucket, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,8 +190,6 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
     (chain,) = complete_chains(bucket)
     if cause == "conflict":
         OwnerRecords(bucket).mark_conflict(listing_of(bucket).current, OwnerId(chain.cluster))
-    elif cause == "fork":
-        add_foreign_chain(bucket, chain.time + 1, chain.cluster, "fork0123abcd")
     elif cause == "second cluster":
         add_foreign_chain(bucket, chain.time + 1, OTHER.cluster)
     else:
@@ -214,24 +212,23 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
     assert listing.chains_of(listing.current) == complete_chains(bucket)[-1:]
 
 
-async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
-    cluster: Cluster, bucket: FaultyBucket
-) -> None:
-    """[ACTOR-126] In an archive that already has diverged histories, another writer does not stop the leader.
-
-    The leader begins one more history and records no conflict, as Casty 0.5 did, so that an upgrade never stops
-    archiving.
-    """
+async def test_archive_with_forks_is_extended_only_after_a_take_over(cluster, bucket):
+    """[ACTOR-126] The leader does not guess which of several histories with its cluster id is its own."""
     system = await cluster.start(1, setup_notes, archive=URL)
     await asyncio.sleep(2)
     (chain,) = complete_chains(bucket)
-    fork = add_foreign_chain(bucket, chain.time + 1, chain.cluster, "fork0123abcd")
-    add_foreign_segment(bucket, chain)
+    add_foreign_chain(bucket, chain.time + 1, chain.cluster, "fork0123abcd")
+    await asyncio.sleep(12)
     await write(system, "a note")
-    await asyncio.sleep(14)
-    assert complete_chains(bucket)[-1].lineage not in (chain.lineage, fork.lineage)
+    await asyncio.sleep(12)
+    status = await leader_status(cluster)
+    assert status.needs_take_over
+    assert b"a note" not in contents(bucket)
+
+    follow_advice(bucket, status.error)
+    await asyncio.sleep(60)
+    assert (await leader_status(cluster)).error is None
     assert b"a note" in contents(bucket)
-    assert not listing_of(bucket).conflicts
 
 
 @pytest.mark.extended
