@@ -46,7 +46,7 @@ async def failure_list(parts: Parts) -> list[dict[str, Any]]:
     rows = [_row(node_id, failure) for node_id, failure in newest]
     notes: list[str] = []
     if missing := sorted(members - by_node.keys()):
-        notes.append(f"Not listed: {', '.join(missing)} (browsing is off, no answer, or an older version).")
+        notes.append(f"Not listed: {', '.join(missing)} (browsing is off, or no answer).")
     header = ("error", "actor", "message", "time", "count", "node")
     return [Section("Recent failures", header, rows, notes)._asdict()]
 

@@ -59,7 +59,6 @@ class ShardHost:
         """The task that acquires and holds the lease. It runs only while the table is usable."""
         self._is_leaving = False
         self._has_announced_leave = False
-        self._is_interrupted = False
         """Whether this class has cancelled the task. Otherwise the event loop is shutting down."""
         self._has_logged_error = False
         copy.subscribe(self._on_table_changed)
@@ -130,10 +129,6 @@ class ShardHost:
     def _on_table_changed(self) -> None:
         if self._leased is not None:
             self._leased.on_table_changed()
-        elif self._copy.table is None and self._task is not None:
-            # A restore may have brought back an older store format, so stop asking for the lease.
-            self._is_interrupted = True
-            self._task.cancel()
         if self._copy.error is not None and not self._has_logged_error and not self._is_leaving:
             self._has_logged_error = True
             self._log_cannot_host(self._copy.error)
@@ -142,8 +137,7 @@ class ShardHost:
     def _start_if_allowed(self) -> None:
         """Start the task that acquires the lease for hosting actors, unless it runs or the node is stopping.
 
-        Do nothing until the table of shard owners has been read, which shows that the cluster's storage format
-        supports distributed actors.
+        Do nothing until the table of shard owners has been read.
         """
         if self._task is None and self._copy.table is not None and not self._is_leaving:
             self._task = self._node.create_task(self._host_once())
@@ -152,8 +146,7 @@ class ShardHost:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Acquire a new host lease after the previous one has ended, unless the node is shutting down."""
         self._task = None
-        if self._is_interrupted or not task.cancelled():
-            self._is_interrupted = False
+        if not task.cancelled():
             self._start_if_allowed()
 
     async def _host_once(self) -> None:

@@ -34,7 +34,6 @@ type Outcome = list[object]
 NO_HOST: Final = "no_host"
 NOT_SENT: Final = "not_sent"
 NOT_PERMITTED: Final = "not_permitted"
-UNSUPPORTED: Final = "unsupported"
 
 RETRIED_CODES: Final = frozenset({NO_HOST, NOT_SENT})
 """The codes after which a client sends its call again. The call has reached no actor."""
@@ -62,7 +61,6 @@ _CODES: Final[dict[type[CastyError], str]] = {
 _CLASSES: Final[dict[str, type[CastyError]]] = {
     **{code: kind for kind, code in _CODES.items()},
     NO_HOST: ActorNotFoundError,
-    UNSUPPORTED: NotSentError,
 }
 
 

@@ -28,11 +28,11 @@ from casty.raft.types import (
 from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
 
-FORMAT = 6
+FORMAT = 7
 """The file format. Incrementing it prevents a rollback, so new records use a store format instead."""
 
 OLDEST_FORMAT = 5
-"""The format of Casty 0.3. Its files have the same layout, but 0.3 would misread the newer records in them."""
+"""The oldest format with the same layout. The later ones only keep old releases from misreading new entries."""
 
 
 class SegmentHeader(NamedTuple):

@@ -41,16 +41,6 @@ def stored(member: DistributedActorSystem, prefix: bytes) -> dict[bytes, bytes]:
     return dict(parts_of(member).engine.store.data.with_prefix(prefix))
 
 
-def keep_format_4(system: DistributedActorSystem) -> None:
-    """Keep a member from activating store format 5 until it restarts, like a leader of Casty 0.5."""
-    vars(parts_of(system).engine.pipeline)["format_refusal"] = lambda: "the leader stands in for Casty 0.5"
-
-
-def allow_format_5(system: DistributedActorSystem) -> None:
-    """Undo `keep_format_4` without a restart."""
-    del vars(parts_of(system).engine.pipeline)["format_refusal"]
-
-
 def host_of(cluster: Cluster, node: str) -> Host:
     return cluster.computers.hosts[cluster.computers.names.index(node)]
 

@@ -81,7 +81,7 @@ async def test_invalid_messages_change_nothing(cluster: Cluster) -> None:
             await tell_built_in(system, f"$lease/{name}", "take", 0, "n9", ID, ID, 1000)
     await tell_built_in(system, "$shards/room", "leave", "n1", 0)
     await tell_built_in(system, "$shards/other", "give up", [[0, 0]])
-    assert await tell_built_in(system, "$shards/other", "look") == [5, {}, [], [""] * 256, [0] * 256]
+    assert await tell_built_in(system, "$shards/other", "look") == [{}, [], [""] * 256, [0] * 256]
     assert tables_of(cluster.systems["n1"]) == before
 
 

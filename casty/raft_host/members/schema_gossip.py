@@ -14,8 +14,8 @@ from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.raft_host.disk.writer import LogStorage
 from casty.raft_host.members.schemas import MemberSchemas
-from casty.wire.member_schema import INCOMPATIBLE_MACHINES, Schema
-from casty.wire.messages import Peers
+from casty.wire.member_schema import INCOMPATIBLE_MACHINES, STORE, Schema
+from casty.wire.messages import UPGRADE_ADVICE, Peers
 
 
 class SchemaGossip(MeshObserver):
@@ -63,7 +63,7 @@ def _schema_in(commands: bytes, sender: NodeId) -> Schema:
         schema = _decode_schema(commands)
     except ValueError as error:
         raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
-    if schema.machines & INCOMPATIBLE_MACHINES:
-        text = f"node {sender} writes an incompatible log format; run compatible versions of Casty"
+    if schema.machines & INCOMPATIBLE_MACHINES and STORE not in schema.machines:
+        text = f"node {sender} writes an older log format. {UPGRADE_ADVICE}"
         raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
     return schema

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_hello_refused, follow_n2
@@ -11,8 +10,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed
-
-REQUESTS_VERSION: Final = 4
+from conformance.wire.batch import REQUESTS_VERSION
 
 
 async def connect_light_client(
@@ -90,7 +88,7 @@ async def light_client_with_another_request_version_is_refused(env: CaseEnv) -> 
     """A node rejects a client that uses a different version of the request protocol.
 
     given: n1 follows n2
-    when: a client (light true) sends a hello without the requests field, then with requests 3 and 5
+    when: a client (light true) sends a hello without the requests field, then with requests 4 and 6
     expect: VERSION_MISMATCH, and the connection is closed
     why: the client would otherwise wait for responses that never come
     """

@@ -249,7 +249,7 @@ async def member_advertises_its_state_machines(env: CaseEnv) -> None:
 
     given: n1, which has `$kv` and a store
     when: n2 and n3 connect; then n2 reconnects
-    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store4,
+    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store6,
         and nil or a map of types
     why: a leader must know that every member can apply a command before it appends one
     """
@@ -314,16 +314,17 @@ async def offline_members_restrict_commands(env: CaseEnv) -> None:
 
 @case("K-28", "PEER-16", capabilities=("replicas",))
 async def member_with_an_incompatible_log_format_is_refused(env: CaseEnv) -> None:
-    """A member rejects another member that advertises $replicas, $leases or $store.
+    """A member rejects another member that advertises an older log format.
 
     given: n1 runs, and n2 and n3 are connected
-    when: n2 advertises $replicas, and n3 advertises $leases. Then n2 reconnects and advertises $store
+    when: n2 advertises $replicas, and n3 advertises $leases. Then n2 reconnects three times, and
+        advertises $store, $store4 and $store5
     expect: VERSION_MISMATCH each time
     why: as a leader, such a member would append commands that n1 cannot read
     """
     scripted, n2, n3 = await start_and_connect_n1(env)
-    for peer, name in ((n2, "$replicas"), (n3, "$leases"), (n2, "$store")):
-        if name == "$store":
+    for peer, name in ((n2, "$replicas"), (n3, "$leases"), (n2, "$store"), (n2, "$store4"), (n2, "$store5")):
+        if name.startswith("$store"):
             await scripted.meet(peer)
         peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=pack([["", name], {}])))
         (await peer.raft.receive("ERROR")).expect(code="VERSION_MISMATCH")

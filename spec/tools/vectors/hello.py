@@ -16,7 +16,7 @@ TYPES: dict[str, Plain] = {
     "shop:Pay": [["amount"], ["note"]],
     "shop:Rights": 3,
 }
-COMMANDS: Plain = [["", "$store4"], fields(**TYPES)]
+COMMANDS: Plain = [["", "$store6"], fields(**TYPES)]
 
 
 def hello_fields(**changes: Plain) -> dict[str, Plain]:

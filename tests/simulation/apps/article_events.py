@@ -35,7 +35,6 @@ from tests.simulation.apps.articles import (
     invalid_articles,
 )
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.plan import KEEPS_FORMAT_4
 from tests.simulation.apps.world import World
 
 SERVES = "a healed cluster runs its articles"
@@ -284,19 +283,4 @@ def observed_index(world: World) -> None:
     world.wait_until("calls finish", observer.done, "an observer")
 
 
-def index_activation(world: World) -> None:
-    """Write articles under store format 4, where no index may be stored or read, and then upgrade.
-
-    Nobody activates format 5: the first upgraded leader must do so by itself, and build the indexes.
-    """
-    _start_burst(world, 0.5)
-    world.wait(2.0)
-    if world.counts["indexes audited"]:
-        world.fail("no index is readable before format 5", "an audit has read one")
-    _require_no_index_data(world, "no entries are stored before format 5")
-    world.try_on(world.nodes[-1], partial(article_clients.fix_invalid_articles, rng=world.rng))
-    _deploy_and_disturb(world, world.features[world.members[0]] - {KEEPS_FORMAT_4, NO_SLUG_INDEX})
-    require_service(world)
-
-
-EVENTS = (index_activation, index_rollback, index_migration, index_repairs, stale_members, observed_index)
+EVENTS = (index_rollback, index_migration, index_repairs, stale_members, observed_index)

@@ -24,7 +24,6 @@ from casty.testing.sim.process import Process
 from casty.types import DeadLetter
 from tests.client.inside import client_parts
 from tests.cluster.inside import node_parts
-from tests.replicated.inside import keep_format_4
 from tests.simulation.apps import bank_clients, room_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
@@ -35,7 +34,6 @@ from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
 from tests.simulation.apps.engine import EngineHooks, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
-from tests.simulation.apps.plan import KEEPS_FORMAT_4
 from tests.simulation.apps.rooms import CHECKPOINT, Checkpoint, Reminder, Visit
 
 if TYPE_CHECKING:
@@ -159,8 +157,6 @@ class Node(Program):
         add_hostile(system, self if self.is_member else None)
         if "articles" in plan.work:
             add_articles(system, self)
-        if KEEPS_FORMAT_4 in self.features:
-            keep_format_4(system)
         if "rooms" in plan.work and self.is_member:
             system.replicate(CHECKPOINT, Checkpoint)
         if self.host in world.rooms.hosts:

@@ -42,18 +42,15 @@ ROOM_EVENTS_WITHOUT_FAULTS = (
 )
 ROOM_SHUTDOWNS = ("long backlog", "full stop")
 """The events with which a seed with rooms can end. They run without faults."""
-ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, *ROOM_SHUTDOWNS, "format activation")
+ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, *ROOM_SHUTDOWNS)
 AROUND_ROOMS = ("restore", "restore", "recover", "deploy", "failover", "deaf leader", "remove", "power cuts")
 """The other events that a seed with rooms and disks can draw."""
 
 ARTICLE_SEEDS = (24, 27, 29, 38)
 """The seeds with these remainders modulo `ARTICLE_PERIOD` simulate secondary indexes, and little else."""
 ARTICLE_PERIOD = 42
-KEEPS_FORMAT_4 = "keeps format 4"
-"""The feature of a version that, like Casty 0.5, does not activate store format 5 by itself."""
 
 ARTICLE_EVENTS = (
-    "index activation",
     "index rollback",
     "index migration",
     "index repairs",
@@ -242,10 +239,6 @@ class Plan:
         return any(each.event in DELIVERY_EVENTS + DELIVERY_EVENTS_WITH_DISKS for each in self.rounds)
 
     @property
-    def begins_with_format_4(self) -> bool:
-        return any(each.event in ("format activation", "index activation") for each in self.rounds)
-
-    @property
     def latency(self) -> tuple[float, float]:
         return self.quality.latency
 
@@ -350,8 +343,6 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rounds = [draw_round([event]) for event in rng.sample(ROOM_EVENTS_WITHOUT_FAULTS, 2)]
         rounds += [draw_round(events) for events in (ROOM_EVENTS_WITH_FAULTS, others)]
         rng.shuffle(rounds)
-        if rng.random() < 0.3 and has_disks:  # the upgrade restarts every member
-            rounds.insert(0, Round("format activation", ()))
         if rng.random() < 0.3:
             rounds.append(Round("long backlog", ()))
         if has_disks:
@@ -363,8 +354,6 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         choices = (["index rollback"], ("index migration", "index repairs", "observed index"), AROUND_ARTICLES)
         rounds = [draw_round(events) for events in choices]
         rng.shuffle(rounds)
-        if rng.random() < 0.3:
-            rounds.insert(0, Round("index activation", ()))
         if plan.size > 1:
             rounds.append(Round("stale members", ()))
     if seed % ARCHIVE_PERIOD in ARCHIVE_SEEDS and "archive" not in without:

@@ -10,8 +10,7 @@ from functools import partial
 from casty.testing.sim.process import Host
 from tests.simulation.apps import health, room_clients
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.plan import KEEPS_FORMAT_4
-from tests.simulation.apps.rooms import FLAKY, HOOK_SECONDS, KEYS, STOP_TIMEOUT
+from tests.simulation.apps.rooms import FLAKY, HOOK_SECONDS, STOP_TIMEOUT
 from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 SERVES = "a healed cluster runs its rooms"
@@ -329,33 +328,7 @@ def watched_room(world: World) -> None:
                 world.fail("a watch fires when the instance ends", f"{waiting} still watch {instance}")
 
 
-# ------------------------------------------------------------------------------------------------- store format
-
-
-def format_activation(world: World) -> None:
-    """Check that distributed actors are refused while the cluster's data is in the older format 4.
-
-    No `Room` may start, and calls must fail at once with the advice to upgrade. After the upgrade, all must
-    answer.
-    """
-    health.become_healthy(world)
-    world.healthy_since = math.inf
-    for position in world.plan.room_hosts:
-        _add_host(world, world.nodes[position])
-    world.wait(2.0)
-    if started := [instance for instances in world.rooms.instances.values() for instance in instances]:
-        world.fail("no room starts before format 5", str(started[0]))
-    for host in world.nodes:
-        began = world.clock.now
-        failure = world.try_on(host, partial(room_clients.ask, key=KEYS[0]))
-        if "until the cluster is upgraded" not in str(failure) or world.clock.now > began + START_SECONDS:
-            world.fail("a call under format 4 fails at once, with advice", f"{world.name_of(host)}: {failure}")
-    world.roll_out(world.features[world.members[0]] - {KEEPS_FORMAT_4}, world.members)
-    require_service(world)
-
-
 EVENTS = (
-    format_activation,
     graceful_moves,
     long_backlog,
     full_stop,

@@ -26,12 +26,11 @@ from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
 from tests.simulation.apps.accounts import Order
 from tests.simulation.apps.archive_model import ArchiveModel
-from tests.simulation.apps.articles import NO_SLUG_INDEX
 from tests.simulation.apps.bank_model import BankModel
 from tests.simulation.apps.deliveries import Deliveries
 from tests.simulation.apps.feed_readers import FeedCopy
 from tests.simulation.apps.node import PORT, Node
-from tests.simulation.apps.plan import KEEPS_FORMAT_4, Plan
+from tests.simulation.apps.plan import Plan
 from tests.simulation.apps.rooms import Rooms
 
 EPOCH = 1.8e9
@@ -90,9 +89,6 @@ class World(Computers[Node]):
 
         # Configuration that a node reads when it starts.
         first = frozenset(["callback"] * plan.has_callback)
-        if plan.begins_with_format_4:
-            # A leader refuses writes while it cannot create a unique index that it declares.
-            first |= {KEEPS_FORMAT_4, NO_SLUG_INDEX}
         self.features: dict[Host, frozenset[str]] = defaultdict(lambda: first)
         self.joiners: list[Host] = []
         self.skips: list[str] = []
@@ -147,8 +143,7 @@ class World(Computers[Node]):
         self.deliveries = Deliveries(self)
         self.rooms = Rooms(self)
         self.archive = ArchiveModel(self)
-        if not plan.begins_with_format_4:  # otherwise the event "format activation" adds the hosts
-            self.rooms.hosts += [self.nodes[position] for position in plan.room_hosts]
+        self.rooms.hosts += [self.nodes[position] for position in plan.room_hosts]
         self.stores = {b"": SortedMap()}
         """In a paged seed, the content of the store at each revision."""
         self.positions: dict[int, tuple[LogPosition, int]] = {}

@@ -19,7 +19,6 @@ from stress.upgrade import access, forwarding, messages, process
 from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import Processes
-from stress.upgrade.revisions import Version, version_in
 
 MEMBERS: Final = ("n1", "n2", "n3")
 HOST: Final = "host"
@@ -42,9 +41,6 @@ REPLAYS: Final = 10
 
 HALLS: Final = 3
 """The number of the host's distributed actors that a check calls."""
-
-FORWARDING_SINCE: Final = Version(1, 6, 0)
-"""The first version that has `append_command(forward=True)`, and accepts such calls as the leader."""
 
 FORWARDED_COMMANDS: Final = 5
 """The number of commands that each member forwards at a time."""
@@ -343,13 +339,10 @@ class Cluster(Processes):
                 )
             await self._call(member, "lead")
 
-    def _can_forward(self, name: str) -> bool:
-        return version_in(self._trees[self.versions[name]]) >= FORWARDING_SINCE
-
     async def _forward_commands(self) -> dict[int, forwarding.Outcome]:
-        """Append new commands with `forward=True` on each member that can, and return their outcomes."""
+        """Append new commands with `forward=True` on each member, and return their outcomes."""
         outcomes: dict[int, forwarding.Outcome] = {}
-        for name in filter(self._can_forward, MEMBERS):
+        for name in MEMBERS:
             first = len(self._outcomes)
             numbers = list(range(first, first + FORWARDED_COMMANDS))
             outcomes.update(zip(numbers, await self._call(name, "forward", numbers), strict=True))
@@ -357,17 +350,14 @@ class Cluster(Processes):
         return outcomes
 
     async def _check_forwarding(self, leader: str) -> None:
-        """Check that this leader commits forwarded commands or, if it is too old, refuses them."""
-        expected = "committed" if self._can_forward(leader) else "unsupported"
+        """Check that this leader commits forwarded commands."""
         found: dict[int, forwarding.Outcome] = {}
         # A busy machine can cause an election, so one round with other outcomes is not a failure.
-        async for _ in self._polls(
-            lambda: f"under {leader}, forwarded calls gave {found}; expected {expected}"
-        ):
+        async for _ in self._polls(lambda: f"under {leader}, forwarded calls gave {found}"):
             await self._call(leader, "lead")
             found.clear()
             found.update(await self._forward_commands())
-            if all(outcome == expected for outcome in found.values()):
+            if all(outcome == "committed" for outcome in found.values()):
                 break
         await self._check_commands(MEMBERS)
 

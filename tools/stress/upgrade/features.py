@@ -1,4 +1,4 @@
-"""The upgrade drill's features that need store format 5: two indexes, and two types of distributed actor."""
+"""The upgrade drill's features: two indexes, and two types of distributed actor."""
 
 from __future__ import annotations
 

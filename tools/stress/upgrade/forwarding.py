@@ -11,8 +11,8 @@ from casty import DistributedActorSystem
 from casty.errors import NotExecutedError
 from stress.nodes import EXPECTED, CheckError
 
-type Outcome = Literal["committed", "unsupported", "not executed", "unknown"]
-"""What a call reported. A leader that is older than 1.6 refuses it as "unsupported"."""
+type Outcome = Literal["committed", "not executed", "unknown"]
+"""What a call reported."""
 
 
 @dataclass(frozen=True)
@@ -26,8 +26,8 @@ async def forward(system: DistributedActorSystem, number: int) -> Outcome:
     """Append `Command(number)` through the leader, and return what the call reported."""
     try:
         await system.append_command(Command(number), forward=True)
-    except NotExecutedError as error:
-        return "unsupported" if "does not support forward=True" in str(error) else "not executed"
+    except NotExecutedError:
+        return "not executed"
     except EXPECTED:
         return "unknown"
     return "committed"
@@ -41,7 +41,7 @@ def list_missing(outcomes: Mapping[int, Outcome], applied: Sequence[int]) -> lis
 def audit(member: str, outcomes: Mapping[int, Outcome], applied: Sequence[int]) -> None:
     """Raise CheckError if a member has applied a command twice, or one whose call reported no effect."""
     for number, count in Counter(applied).items():
-        if outcomes[number] in ("unsupported", "not executed"):
+        if outcomes[number] == "not executed":
             raise CheckError(f"{member} applied command {number}, which was refused as {outcomes[number]}")
         if count > 1:
             raise CheckError(f"{member} applied command {number} {count} times")

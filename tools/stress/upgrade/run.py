@@ -8,7 +8,7 @@ Clients and job workers of both versions run throughout. Each transfer has an id
 transaction between two actors that writes to a table, sends a message, starts a timer and enqueues a job.
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
 One leader is killed with SIGKILL. All nodes also send to each other's ordinary actors throughout.
-In each phase and before each restart, the members that have `append_command(forward=True)` call it.
+In each phase and before each restart, the members call `append_command(forward=True)`.
 
 The members have two indexes and an archive, and a non-member node hosts distributed actors too. That host runs
 each version beside members of the other. At the end, both versions verify and restore the archive. Then an
@@ -25,7 +25,7 @@ The test fails if, in any phase,
 - an ordinary actor receives nothing from another node, or handles a message twice;
 - once all nodes run the new version, a message to an ordinary actor is lost in silence;
 - a transfer that either client resends with its idempotency key gets a different reply;
-- a leader does not commit forwarded commands or, if it is older than 1.6, does not refuse them;
+- a leader does not commit forwarded commands;
 - a member loses or repeats a forwarded command, applies a refused one, or does not replay one after a restart;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
