@@ -223,12 +223,12 @@ async def test_archive_with_forks_is_extended_only_after_a_take_over(cluster, bu
     await asyncio.sleep(12)
     status = await leader_status(cluster)
     assert status.needs_take_over
-    assert b"a note" not in contents(bucket)
+    assert b"a note" not in contents(bucket, chain)
 
     follow_advice(bucket, status.error)
     await asyncio.sleep(60)
     assert (await leader_status(cluster)).error is None
-    assert b"a note" in contents(bucket)
+    assert b"a note" in contents(bucket, complete_chains(bucket)[-1])
 
 
 @pytest.mark.extended

@@ -68,7 +68,7 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
     [
         ("damaged", "new", "m1", 78, "damaged: not a valid backup: "),
         ("text", "new", "m1", 78, "text: not a valid backup: "),
-        ("newer", "new", "m1", 78, "newer: has format 7, and this version of Casty reads formats 5 to 6"),
+        ("newer", "new", "m1", 78, "newer: has format 8, and this version of Casty reads formats 5 to 7"),
         ("missing", "new", "m1", 78, f"missing: {NOT_FOUND}"),
         ("backup", "used", "m1", 78, "used: not empty; expected an empty directory"),
         ("backup", "text", "m1", 78, "text: "),
@@ -88,7 +88,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
     backup_of(tmp_path / "backup", None, b"state")
     (tmp_path / "damaged").write_bytes((tmp_path / "backup").read_bytes()[:-1] + b"E")
     (tmp_path / "text").write_text("no backup")
-    (tmp_path / "newer").write_bytes(Chain().append(RecordType.SNAPSHOT, b"\x91\x07"))
+    (tmp_path / "newer").write_bytes(Chain().append(RecordType.SNAPSHOT, b"\x91\x08"))
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").touch()
     before = files(tmp_path)

@@ -76,6 +76,7 @@ class Peer:
             "address": "127.0.0.1:1",
             "expected_size": 3,
             "member": False,
+            "requests": 5,
         }
         fields |= changes
         fields.pop(without, None)

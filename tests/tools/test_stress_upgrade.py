@@ -227,7 +227,7 @@ def test_only_recent_messages_count_as_deliveries(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("applied", "error"),
     [
-        ([0, 1], "applied command 1, which was refused as unsupported"),
+        ([0, 1], "applied command 1, which was refused as not executed"),
         ([0, 2], "applied command 2, which was refused as not executed"),
         ([0, 3, 3], "applied command 3 2 times"),
     ],
@@ -235,7 +235,7 @@ def test_only_recent_messages_count_as_deliveries(tmp_path: Path) -> None:
 def test_a_forwarded_command_is_applied_only_as_its_call_reported(applied: list[int], error: str) -> None:
     outcomes: dict[int, forwarding.Outcome] = {
         0: "committed",
-        1: "unsupported",
+        1: "not executed",
         2: "not executed",
         3: "unknown",
     }

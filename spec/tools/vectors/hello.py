@@ -68,7 +68,7 @@ HELLO = Group(
             address="0.0.0.0:9",
             member=False,
             light=True,
-            requests=4,
+            requests=5,
         ),
         hello("HELLO-MEMBER-SAID", "member true may be present", "PAYLOAD-7", member=True, canonical=False),
         hello("HELLO-IPV6", "An IPv6 address has brackets", "HELLO-1", address="[::1]:8001"),

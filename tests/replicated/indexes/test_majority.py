@@ -26,19 +26,17 @@ from tests.replicated.inside import store_of
 NAMES = ("n1", "n2", "n3")
 
 
-def schema_with(indexes: Mapping[str, bool] | None) -> Schema:
+def schema_with(indexes: Mapping[str, bool]) -> Schema:
     person = ClassSchema("Person", None, frozenset(), migrates=False, indexes=indexes)
     return Schema(frozenset(), {}, {"person": person})
 
 
-def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> None:
+def test_indexes_are_advertised_last() -> None:
     """PEER-16: The description of its classes that a member sends to its peers lists their indexes last.
 
-    The field is optional, and survives encoding and decoding. An empty one means "no indexes", and a missing or
-    malformed one means "unknown".
+    The field is optional, and survives encoding and decoding. A missing or malformed one means "no indexes".
     """
-    cases: list[tuple[dict[str, bool] | None, list[object]]] = [
-        (None, []),
+    cases: list[tuple[dict[str, bool], list[object]]] = [
         ({}, [{}]),
         ({"by_email": True}, [{"by_email": True}]),
     ]
@@ -48,7 +46,7 @@ def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> No
         assert content[2]["person"] == ["Person", None, [], False, *trailing]
         assert Schema.decode(schema.encode()) == schema
     content = [[], {}, {"person": ["Person", None, [], False, "not a map"]}, [], {}]
-    assert Schema.decode(pack(content)) == schema_with(None)
+    assert Schema.decode(pack(content)) == schema_with({})
 
 
 def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None:
@@ -61,9 +59,8 @@ def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None
     shared = Voter(schema_with({"by_email": False}), is_ready=True)
     unready = lacking._replace(is_ready=False)
     declaring = Voter(schema_with({"by_email": True}), is_ready=True)
-    unknown = Voter(schema_with(None), is_ready=True)
     without_type = Voter(Schema(frozenset(), {}), is_ready=True)
-    choices = (lacking, shared, unready, declaring, unknown, without_type, None)
+    choices = (lacking, shared, unready, declaring, without_type, None)
     for size in range(1, 5):
         servers = tuple(ServerId(NodeId(f"n{number}"), StoreId(bytes(16))) for number in range(size))
         needed = size // 2 + 1
@@ -71,7 +68,7 @@ def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None
         for others in product(choices, repeat=size - 1):
             voters = {server: each for server, each in zip(servers, (lacking, *others), strict=True) if each}
             is_dropped = may_drop(IndexKeys("person", "by_email"), IndexState(is_unique=True), voters, quorum)
-            maintainers = others.count(declaring) + others.count(unknown)
+            maintainers = others.count(declaring)
             if len(voters) - maintainers < needed:
                 assert not is_dropped, others
             elif not maintainers or 1 + others.count(lacking) + others.count(shared) >= needed:

@@ -37,6 +37,7 @@ from tests.replicated.inside import engine_of, stored
 
 @pytest.mark.extended
 @pytest.mark.parametrize("is_paged", [False, True])
+@pytest.mark.usefixtures("no_name_collisions")
 async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster, is_paged: bool) -> None:
     """[ACTOR-117] `where`, `range`, `len` and `page` agree with a sorted list, even for a transaction's own
     changes.

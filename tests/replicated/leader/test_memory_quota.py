@@ -76,6 +76,7 @@ async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("no_name_collisions")
 async def test_lowest_max_store_size_among_members_applies(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

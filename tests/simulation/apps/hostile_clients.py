@@ -54,7 +54,7 @@ class Intruder:
         self._peers.append(peer := Peer(reader, writer, name, name.encode().ljust(16), "casty"))
         peer.stop_reading()
         if greets:
-            peer.send(peer.hello(light=True, requests=4, store_id=peer.boot_id), *frames)
+            peer.send(peer.hello(light=True, requests=5, store_id=peer.boot_id), *frames)
 
     async def _keep_dialling(self, at_once: int, *, greets: bool) -> None:
         for _ in range(at_once // 10):
