@@ -59,7 +59,6 @@ class ShardHost:
         """The task that acquires and holds the lease. It runs only while the table is usable."""
         self._is_leaving = False
         self._has_announced_leave = False
-        """Whether this class has cancelled the task. Otherwise the event loop is shutting down."""
         self._has_logged_error = False
         copy.subscribe(self._on_table_changed)
 

@@ -209,3 +209,10 @@ def test_backup_that_is_another_kind_of_file_is_damaged(bucket: FaultyBucket) ->
     bucket.objects[BACKUP] = gzip.compress(b"-- a database dump\n" * 10)
     with pytest.raises(UnusableStorageError, match=f"{BACKUP}: damaged"):
         read_backup(bucket)
+
+
+def test_records_of_ownership_keep_the_format_that_every_release_reads():
+    """A replaced cluster that could not read the new owner's record would go on writing to the archive."""
+    written = FaultyBucket()
+    chains.write_object(written, "owner-0000000001/record", [b"owner"])
+    assert gzip.decompress(written.objects["owner-0000000001/record"]).startswith(b"castyarc\0\0\0\1")

@@ -42,6 +42,7 @@ def convert_directory(source: Path, destination: Path, *, redeliver: bool) -> No
     index = old.snapshot.last_included_index + len(old.log)
     term = old.log[-1].term if old.log else old.snapshot.last_included_term
     say(f"{destination}: node {node_id} converted through entry {index:,} of term {term:,}.")
+    say("Uncommitted entries may have taken effect.")
     say("If the cluster had other members, use the one with the highest term, and then the highest entry.")
     say("Never start the other nodes with their old directories again.")
     for note in notes:

@@ -140,7 +140,7 @@ class PeerVersions(MeshObserver):
     async def ask_for_fingerprints(self, server: ServerId) -> bytes:
         """Ask a peer for the hashes of its application's classes, and return them still encoded.
 
-        The result is empty if the peer sends none, as with Casty 0.5. A failed request raises `CastyError`.
+        The result is empty if the peer sends none (spec CHECK-1). A failed request raises `CastyError`.
         """
         answer = await self._ask(server, keys=[])
         fingerprints = answer.get("fingerprints")

@@ -40,6 +40,7 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
 from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import (
+    FORMAT_KEY,
     MARK,
     RECOVERED,
     STAMP_BYTES,
@@ -225,7 +226,7 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
     given: n2 and n3 elected n1. Its first entry has the index 1
     when: a client opens a session, and adds 5 twice. The second message acknowledges the first answer
     expect: each batch names the one before it, and has a higher revision that begins with 1, and the
-        current time. They leave three keys: the counter, the session, and the second answer
+        current time. They leave four keys: the format, the counter, the session, and the second answer
     why: followers of other implementations apply them, and continue from these keys when they lead
     """
     scripted, n2, n3 = await start_as_leader(env)
@@ -244,6 +245,7 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
         if not began - 1 <= each.time <= ended:
             raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
     keys = {
+        FORMAT_KEY: (6).to_bytes(8),
         b"a" + COUNTER.encode(): pack({"value": pack(10)}),
         b"s" + session.id: pack(["", 2, store.time]),
         b"p" + session.id + (2).to_bytes(8): pack([[2, "ok", pack(10)]]),
