@@ -109,6 +109,8 @@ local EXTENSIONS = {
   [16] = { "defaultdict", false },
   [17] = { "counter", false },
   [18] = { "member", false },
+  [19] = { "table", false },
+  [20] = { "shared", false },
 }
 local FIELDS = {
   ["actor_class"] = { "string", "module:qualname of its class, if found" },
