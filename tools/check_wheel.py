@@ -8,14 +8,12 @@ import os
 import re
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import venv
 import zipfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
-from build_speedups import SOURCE, WHEEL_MODULE
 from check_tutorial import follow_first, follow_second
 
 from casty import __version__
@@ -24,10 +22,9 @@ from casty.cli.console import program
 ROOT = Path(__file__).resolve().parent.parent
 
 BUILD = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check")
-HIDDEN_VARIABLES = ("PYTHONPATH", "VIRTUAL_ENV", "CASTY_NO_SPEEDUPS")
+HIDDEN_VARIABLES = ("PYTHONPATH", "VIRTUAL_ENV")
 
-ACCELERATOR = SOURCE.with_name(WHEEL_MODULE + sysconfig.get_config_var("EXT_SUFFIX")).as_posix()
-LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html", ACCELERATOR)
+LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html")
 SUITE_DATA = (
     "conformance/certificates/authority.pem",
     "conformance/javascript/node.mjs",
@@ -56,14 +53,12 @@ def run(
     cwd: Path,
     status: int = 0,
     prints: str = "",
-    variables: Mapping[str, str] | None = None,
 ) -> str:
-    """Run a command with `variables` and without `HIDDEN_VARIABLES`, and return its standard output.
+    """Run a command without `HIDDEN_VARIABLES`, and return its standard output.
 
     The check fails unless the command exits with `status` and writes `prints` to either output stream.
     """
     environment = {name: value for name, value in os.environ.items() if name not in HIDDEN_VARIABLES}
-    environment.update(variables or {})
     done = subprocess.run(
         command,
         env=environment,
@@ -118,32 +113,14 @@ def check_contents(wheel: Path, packages: set[str], data: Iterable[str]) -> None
 
 
 def check_library_contents(wheel: Path) -> None:
-    """Check that the library's wheel has only modules and `LIBRARY_DATA`: no keys, vectors or C source."""
-    if wheel.name.endswith("-none-any.whl"):
-        sys.exit(f"{wheel.name} has no accelerator; this check needs a C compiler and Python's header files")
+    """Check that the library's wheel has only modules and `LIBRARY_DATA`: no keys or vectors."""
+    if not wheel.name.endswith("-py3-none-any.whl"):
+        sys.exit(f"{wheel.name} is not tagged as pure Python")
     check_contents(wheel, {"casty"}, LIBRARY_DATA)
     for name in read_files(wheel):
         is_module = name.endswith(".py") and not name.startswith("casty/docs/")
         if name.startswith("casty/") and not is_module and name not in LIBRARY_DATA:
             sys.exit(f"{wheel.name} contains {name}; exclude it, or add it to LIBRARY_DATA")
-
-
-def check_pure_wheels(full_wheel: Path, python: Path, folder: Path) -> None:
-    """Check that a wheel built without a compiler, or with CASTY_NO_SPEEDUPS, lacks only the accelerator."""
-    expected = {name for name in read_files(full_wheel) if name != ACCELERATOR}
-    for variable, value in (("CC", str(folder / "missing-compiler")), ("CASTY_NO_SPEEDUPS", "1")):
-        output = folder / f"pure-{variable}"
-        command = (*BUILD, ROOT, "--outdir", output, "--wheel")
-        run(*command, cwd=folder, prints="accelerator was not built", variables={variable: value})
-        (wheel,) = output.glob("*.whl")
-        if not wheel.name.endswith("-py3-none-any.whl"):
-            sys.exit(f"with {variable}={value}, {wheel.name} is not tagged as pure Python")
-        if differences := read_files(wheel).keys() ^ expected:
-            sys.exit(f"with {variable}={value}, {wheel.name} has or lacks {sorted(differences)}")
-        with zipfile.ZipFile(wheel) as archive:
-            archive.extractall(output)
-        # The working directory takes precedence over the installed package.
-        run(python, "-m", "casty", "--version", cwd=output, prints="(accelerator not active)")
 
 
 def check_suite_contents(wheel: Path) -> None:
@@ -216,7 +193,7 @@ def check_missing_extra(python: Path, folder: Path) -> None:
 def check_library(python: Path, wire_dump: Path, folder: Path) -> None:
     """Check an installed wheel: import its public names, and run a node, the README and the tutorials."""
     run(python, "-c", IMPORTS, cwd=folder)
-    run(python.with_name("casty"), "--version", cwd=folder, prints=f"{__version__} (accelerator active)")
+    run(python.with_name("casty"), "--version", cwd=folder, prints=f"casty {__version__}")
     # This command imports rich before it finds that the file is missing.
     run(python.with_name("casty"), "backup", "verify", "missing", cwd=folder, status=78, prints="missing")
     check_missing_extra(python, folder)
@@ -266,7 +243,6 @@ def main() -> int:
         run(*pip, "--python", suite_python, "install", "--no-compile", suite_wheel, cwd=suite)
 
         check_library(library_python, suite_python.with_name("casty-wire-dump"), library)
-        check_pure_wheels(library_wheel, library_python, library)
         check_suite(suite_python, library_python.with_name("casty"), suite)
         for wheel in (library_wheel, suite_wheel):
             print(f"{wheel.name}: {wheel.stat().st_size:,} bytes; works alone in a new environment")

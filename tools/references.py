@@ -92,11 +92,6 @@ def options() -> Iterator[str]:
     yield "But if it resembles `archive`, `persistence_dir` or a TLS setting that is unset, as `archive_url` or"
     yield "`ssl_cert` does, the node exits with status 64. Kubernetes' service variables are ignored.\n"
     yield from table(("flag", "variable", "default", "meaning"), _node_settings())
-    yield "\n## `CASTY_NO_SPEEDUPS`\n"
-    yield "Set this environment variable to 1 to turn off"
-    yield "[the accelerator](../operations/security.md#the-accelerator) in any process that imports Casty."
-    yield "During `pip install`, it prevents the accelerator from being built."
-    yield "Processes with and without the accelerator can share a cluster and its data."
     yield "\n## `casty_options`\n"
     yield "The module of an [application](../guides/application.md) may define this dict of keyword arguments."
     yield "`casty node` and `casty dev` pass it to `DistributedActorSystem`, and `casty worker` to `connect`."

@@ -237,7 +237,6 @@ def _replaced(text: str, names: dict[str, str]) -> str:
 
 def normalize_output(text: str) -> str:
     """Mask what differs from run to run: the leader, the log, disk use, versions, times and chains."""
-    text = text.replace("Accelerator: not active.", "Accelerator: active.")  # it depends on the installation
     text = re.sub(r"until \d{4}-\d\d-\d\d", "until DATE", text)
     text = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME", text)
     text = re.sub(r"Archive: (\d+ s behind|no complete chain after \d+ s)", "Archive: N s behind", text)

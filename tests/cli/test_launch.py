@@ -246,15 +246,9 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE))
     assert output.splitlines()[-1] == str((raised, hard))
 
 
-def test_only_an_old_python_without_the_accelerator_gets_the_leak_warning() -> None:
-    assert "Python 3.12.6 never frees" in str(launch.key_leak_warning((3, 12, 6), is_accelerated=False))
-    assert launch.key_leak_warning((3, 12, 6), is_accelerated=True) is None
-    assert launch.key_leak_warning((3, 12, 7), is_accelerated=False) is None
-
-
 @pytest.mark.extended
 async def test_a_node_logs_the_leak_warning_once_if_its_python_is_old(tmp_path: Path) -> None:
-    async with started(tmp_path, *ALONE, CASTY_NO_SPEEDUPS="1") as n1:
+    async with started(tmp_path, *ALONE) as n1:
         await ready(n1)
         expected = 1 if sys.version_info < (3, 12, 7) else 0
         assert n1.log.count("upgrade to Python 3.12.7") == expected

@@ -133,7 +133,6 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
     The `CASTY_PORT` that Kubernetes sets for a service does not override the configured port either.
     """
     environment = {"CASTY_PYTHON": "python3.13", "CASTY_TEST_SEEDS": "6", "CF_ARCHIVE_OF_A_LATER_SUITE": "1"}
-    environment["CASTY_NO_SPEEDUPS"] = "1"
     for service in ("CASTY", "CASTY_ARCHIVE", "CASTY_TLS"):
         environment |= {
             f"{service}_SERVICE_HOST": "10.0.0.1",

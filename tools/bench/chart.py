@@ -55,8 +55,6 @@ class Section(TypedDict):
     panels: dict[str, dict[str, Bar]]
     """The results by workload title, and then by system name."""
     figures: dict[str, str]
-    accelerator: bool
-    """Whether Casty used its C accelerator."""
     notes: list[str]
     noise: NotRequired[dict[str, float]]
     """Casty's throughput divided by an identical checkout's, by workload title, if the run included one."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from bench.chart import Bar, Section, rounded, write_chart
 from bench.results import Figure, Result
-from bench.systems import BASELINE, CASTY, ROOT, describe_accelerator
+from bench.systems import BASELINE, CASTY, ROOT
 from bench.table import format_duration, title_of
 
 RESULTS: Final = "tools/bench/published.json"
@@ -27,7 +27,6 @@ def section_of(
     figures: Sequence[Figure],
     notes: list[str],
     *,
-    has_accelerator: bool,
     is_baseline_identical: bool = False,
 ) -> Section:
     """Return a group's results in their published form. The ratios to an identical baseline are its noise."""
@@ -38,7 +37,7 @@ def section_of(
     values = {
         each.title: f"{float(f'{each.value:.3g}'):,g} {each.unit}" for each in figures if each.value is not None
     }
-    section = Section(panels=panels, figures=values, accelerator=has_accelerator, notes=notes)
+    section = Section(panels=panels, figures=values, notes=notes)
     if is_baseline_identical and (noise := noise_of(results)):
         section["noise"] = noise
     return section
@@ -91,16 +90,6 @@ def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
     table = {"rates": _rates, "figures": _figures, "grid": _grid}[kind]
     yield from table([sections[each] for each in groups])
     yield ""
-    yield _accelerator_note({group: sections[group]["accelerator"] for group in groups})
-    yield ""
-
-
-def _accelerator_note(by_group: Mapping[str, bool]) -> str:
-    """Say whether Casty used the accelerator, and name the groups if they differ."""
-    if len(set(by_group.values())) == 1:
-        return f"Casty ran {describe_accelerator(all(by_group.values()))}."
-    names = ", ".join(f"`{group}`" for group, is_active in by_group.items() if is_active)
-    return f"Casty ran with the accelerator only in these groups: {names}."
 
 
 def _rates(sections: Sequence[Section]) -> Iterator[str]:

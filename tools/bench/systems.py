@@ -187,20 +187,6 @@ def unsupported_workloads(checkout: Path) -> tuple[str, ...]:
     return ("forward",)  # a release before 1.6
 
 
-def uses_accelerator(checkout: Path) -> bool:
-    """Return whether the benchmark's processes use the C accelerator if they import Casty from `checkout`."""
-    if not (checkout / "casty" / "serialization" / "speedups.py").is_file():
-        return False  # a release before 1.2
-    code = "from casty.serialization import speedups; print(speedups.is_active())"
-    variables = os.environ | variables_of(CASTY._replace(checkout=str(checkout)))
-    output = subprocess.check_output([sys.executable, "-c", code], env=variables, encoding="utf-8")
-    return output.strip() == "True"
-
-
-def describe_accelerator(is_active: bool) -> str:
-    return "with the accelerator" if is_active else "without the accelerator"
-
-
 def _library_files(checkout: Path) -> list[Path]:
     package = checkout / "casty"
     return [file for file in package.rglob("*.py") if not file.is_relative_to(package / "docs")]

@@ -11,7 +11,6 @@ from typing import Final
 
 from child import Child, spawn
 
-from casty.serialization import speedups
 from stress.nodes import CheckError
 
 TESTS: Final = "stress.hosts.shop_tests"
@@ -26,25 +25,19 @@ TIMEOUT_SECONDS: Final = 300
 
 
 async def try_tools(folder: Path) -> str:
-    """Run each command with and without the accelerator. Return a summary, or raise CheckError."""
-    if not speedups.is_active():
-        raise CheckError(
-            "the accelerator is not active; unset CASTY_NO_SPEEDUPS, or run `pip install --editable .`"
-        )
+    """Run each command. Return a summary, or raise CheckError."""
     await asyncio.to_thread(folder.mkdir, parents=True)
     (folder / "pytest.ini").touch()  # an application does not have Casty's own pytest settings
     for command in COMMANDS:
-        for no_speedups in ("0", "1"):
-            await run_tests(command, no_speedups, folder)
-    return f"{len(COMMANDS)} test runs, each with and without the accelerator"
+        await run_tests(command, folder)
+    return f"{len(COMMANDS)} test runs"
 
 
-async def run_tests(command: str, no_speedups: str, folder: Path) -> None:
-    """Run a test command with CASTY_NO_SPEEDUPS set to `no_speedups`. Raise CheckError if it fails or hangs."""
+async def run_tests(command: str, folder: Path) -> None:
+    """Run a test command. Raise CheckError if it fails or hangs."""
     log_path = folder / "host.log"
-    variables = {"CASTY_NO_SPEEDUPS": no_speedups}
     with log_path.open("wb") as log:
-        process = await spawn(*command.split(), cwd=folder, variables=variables, stdout=log, stderr=log)
+        process = await spawn(*command.split(), cwd=folder, stdout=log, stderr=log)
     try:
         status = await asyncio.wait_for(process.wait(), TIMEOUT_SECONDS)
         if status == 0:
@@ -55,4 +48,4 @@ async def run_tests(command: str, no_speedups: str, folder: Path) -> None:
     finally:
         await Child(process).kill()
     output = log_path.read_text(encoding="utf-8")
-    raise CheckError(f"`CASTY_NO_SPEEDUPS={no_speedups} {command}` {problem}:\n{output}")
+    raise CheckError(f"`{command}` {problem}:\n{output}")
