@@ -15,9 +15,10 @@ function nonEmpty(list) {
   return list;
 }
 
-/** The frames, `valid` or `invalid`. */
+/** The frames, `valid` or `invalid`. This node does not announce tables, so their files do not apply (VALUE-15). */
 export function vectors(kind) {
-  return nonEmpty(readdirSync(new URL(`${kind}/`, ROOT)).sort().flatMap((file) => read(`${kind}/${file}`)));
+  const files = readdirSync(new URL(`${kind}/`, ROOT)).filter((file) => !file.endsWith('tables.json'));
+  return nonEmpty(files.sort().flatMap((file) => read(`${kind}/${file}`)));
 }
 
 /** What replicas make of commands. */

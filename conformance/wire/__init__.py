@@ -21,9 +21,9 @@ vectors. Decoding is strict, but encoding allows invalid messages. In order of u
 
 A frame is decoded in stages, which `examine` calls in order: `msgpack_reader` parses the payload into a tree
 of values with their formats and positions; `schema` reads the fields by the tables in
-`conformance._protocol`; `value` reads user values, with `extension` and `date_time`; `semantics` checks the
-fields together. No stage recurses with the nesting of a payload, or allocates memory on the basis of a
-declared length.
+`conformance._protocol`; `value` reads user values, with `extension`, `table` and `date_time`; `semantics`
+checks the fields together. No stage recurses with the nesting of a payload before it has checked the depth, or
+allocates memory on the basis of a declared length.
 
 The codec does not check what it cannot know: which types a node accepts, which time zones exist, or whether a
 frame names its real sender. It needs only the standard library.

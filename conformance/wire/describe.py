@@ -13,7 +13,7 @@ from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.batch import Batch, is_batch
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.examine import configuration
-from conformance.wire.extension import Dataclass, EnumMember, NamedMember, Ref
+from conformance.wire.extension import Dataclass, EnumMember, NamedMember, Ref, Shared
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
@@ -100,6 +100,8 @@ def value_text(value: object, depth: int = 0) -> str:
             text = f"{escaped(tag)}({value_text(member, depth + 1)})"
         case NamedMember(tag, names):
             text = f"{escaped(tag)}[{value_text(names, depth + 1)}]"
+        case Shared(number, content):
+            text = f"shared#{value_text(number)} {value_text(content, depth + 1)}"
         case Ref(node_id, name):
             text = f"ref {escaped(node_id)}/{escaped(name)}"
         case DateTime() | Time():
@@ -174,6 +176,7 @@ def _hello(message: Message) -> Iterable[str]:
     yield "light" * (message.get("light") is True)
     yield "client" * (message.get("member") is False)
     yield "tentative" * (message.get("tentative") is True)
+    yield "tables" * (message.get("tables") is True)
     for name in ("store_id", "boot_id", "cluster_id"):
         if name in message.fields:
             yield f"{name.removesuffix('_id')}={id_text(message[name])}"

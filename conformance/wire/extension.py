@@ -55,6 +55,14 @@ class Ref:
     name: str
 
 
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """A stored object that an actor holds more than once. Occurrences with one `number` are one object."""
+
+    number: int
+    value: Any
+
+
 @dataclass(slots=True)
 class Collection:
     """A deque, defaultdict or counter on the wire, as its extension code and body. It cannot be a map key."""
@@ -71,7 +79,7 @@ _NODE_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 
 
 def from_extension(code: int, body: Any) -> Any:
-    """Convert the body of a msgpack extension to a Python value.
+    """Convert the body of a msgpack extension to a Python value. For a table, use `table.expand` instead.
 
     Args:
         code: The extension code.
@@ -103,6 +111,8 @@ def to_extension(value: object) -> Ext:
             return Ext(protocol.EXT_MEMBER, [tag, names if isinstance(names, str) else list(names)])
         case Ref(node_id, name):
             return Ext(protocol.EXT_REF, [node_id, name])
+        case Shared(number, content):
+            return Ext(protocol.EXT_SHARED, [number, content])
         case Collection(code, body):
             return Ext(code, body)
         case DateTime(text, fold, zone):
@@ -333,6 +343,10 @@ def _member(body: object) -> NamedMember:
     return NamedMember(tag, tuple(name))
 
 
+def _shared(body: object) -> Shared:
+    return Shared(*_items(body, "array [number, value], number an integer", (int,), ()))
+
+
 _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_DATACLASS: _dataclass,
     protocol.EXT_REF: _ref,
@@ -352,4 +366,5 @@ _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_DEFAULTDICT: _defaultdict,
     protocol.EXT_COUNTER: _counter,
     protocol.EXT_MEMBER: _member,
+    protocol.EXT_SHARED: _shared,
 }

@@ -8,6 +8,8 @@
 | date, timedelta, decimal, uuid | `datetime.date`, `datetime.timedelta`, `decimal.Decimal`, `uuid.UUID` |
 | datetime, time | `DateTime`, `Time`: their text, so that no time zone data is needed |
 | dataclass, enum, ref | `Dataclass`, `EnumMember` or `NamedMember`, `Ref` |
+| table | the list, tuple or map that it means |
+| shared | `Shared`, in stored values only |
 
 The decoder never looks up or constructs a type that a peer names (VALUE-2). As map keys and set elements, 1,
 1.0 and true are equal, so a value with two of them is rejected (VALUE-6).
@@ -19,8 +21,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from conformance._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
-from conformance.wire import msgpack_writer
+from conformance._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW, EXT_SHARED, EXT_TABLE
+from conformance.wire import msgpack_writer, table
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.extension import (
     Dataclass,
@@ -64,7 +66,15 @@ def pack(value: Any) -> bytes:
     return msgpack_writer.pack(value, to_extension)
 
 
-def unpack(data: bytes, node: Node, problems: list[PayloadError], kind: str = "", path: str = "") -> Any:
+def unpack(
+    data: bytes,
+    node: Node,
+    problems: list[PayloadError],
+    kind: str = "",
+    path: str = "",
+    *,
+    allows_shared: bool = False,
+) -> Any:
     """Convert a parsed msgpack value to a user value, without recursion, so deep nesting is safe.
 
     Args:
@@ -73,8 +83,9 @@ def unpack(data: bytes, node: Node, problems: list[PayloadError], kind: str = ""
         problems: A list to which errors are appended. If any are, the result is meaningless.
         kind: The message type to name in errors.
         path: The path of the value in its message, which prefixes the paths in errors.
+        allows_shared: Whether the value may contain shared objects, as only stored attributes do (VALUE-16).
     """
-    decoder = _ValueDecoder(data, problems, kind, path)
+    decoder = _ValueDecoder(data, problems, kind, path, allows_shared)
     root = _Step(node)
     steps = list(decoder.expanded(root))
     for step in reversed(steps):  # children come after their parents in this list, and are built first
@@ -84,7 +95,7 @@ def unpack(data: bytes, node: Node, problems: list[PayloadError], kind: str = ""
 
 def value_in(data: bytes) -> Any:
     """Decode the single user value in `data`. Raise `PackedError` if it is not valid msgpack."""
-    return unpack(data, read(data), [])
+    return unpack(data, read(data), [], allows_shared=True)
 
 
 _BROKEN: Final = object()
@@ -132,7 +143,10 @@ def errors_in_ignored_value(data: bytes, node: Node) -> Iterator[tuple[str, Node
 
 
 class _ValueDecoder:
-    def __init__(self, data: bytes, problems: list[PayloadError], kind: str, path: str) -> None:
+    def __init__(
+        self, data: bytes, problems: list[PayloadError], kind: str, path: str, allows_shared: bool
+    ) -> None:
+        self._allows_shared = allows_shared
         self._data = data
         self._problems = problems
         self._kind = kind
@@ -203,14 +217,17 @@ class _ValueDecoder:
         node = step.node
         if not step.nested and _is_packed(node.code):
             return _BROKEN  # the error in its body is already reported
+        if node.code == EXT_SHARED and not self._allows_shared:
+            self._add(step, "BAD_MESSAGE", "VALUE-16", "no shared object outside stored attributes", "one")
+            return _BROKEN
+        body = step.nested[0].value if step.nested else self._data[node.body_start : node.end]
         try:
-            return from_extension(
-                node.code, step.nested[0].value if step.nested else self._data[node.body_start : node.end]
-            )
+            return table.expand(body) if node.code == EXT_TABLE else from_extension(node.code, body)
         except InvalidBodyError as error:
             name = EXT_NAMES.get(node.code)
             expected = f"{name} with {error.expected}" if name else error.expected
-            self._add(step, "BAD_MESSAGE", "VALUE-4", expected, error.got)
+            rule = "VALUE-14" if node.code == EXT_TABLE else "VALUE-4"
+            self._add(step, "BAD_MESSAGE", rule, expected, error.got)
             return _BROKEN
 
     def _add(self, step: _Step, code: str, rule: str, expected: str, got: str) -> None:

@@ -38,11 +38,13 @@ PLAYED = {
     "valid/raft-votes",
     "valid/values-extensions",
     "valid/values-plain",
+    "valid/values-tables",
     "invalid/fields",
     "invalid/first",
     "invalid/frames",
     "invalid/msgpack",
     "invalid/raft",
+    "invalid/tables",
     "invalid/values",
 }
 """The golden vector files that the case groups `golden` and `malformed` send to a node."""

@@ -8,6 +8,7 @@ from conformance._protocol import ASK_HANDLED, ERROR_CLOSES
 from conformance.wire.describe import hexdump, summary, tree
 from conformance.wire.frame import FrameError
 from conformance.wire.message import PayloadError, check, decode, encode
+from conformance.wire.value import Dataclass, pack, value_in
 from tests.conformance.golden import (
     INVALID,
     VALID,
@@ -29,6 +30,8 @@ FOR_CLASSES = {
     "BAD-VALUE-MEMBER-NAME",
     "BAD-VALUE-MISSING-FIELD",
     "BAD-VALUE-POST-INIT",
+    "BAD-VALUE-REPLY-RENAMED",
+    "BAD-VALUE-UNKNOWN-FIELD",
 }
 """Vectors that are invalid only for the classes they name, which the suite's codec does not have."""
 FOR_ZONES = {"BAD-VALUE-DATETIME-NOWHERE"}
@@ -42,6 +45,19 @@ STAGES = {"frame": "frame", "msgpack": "msgpack", "schema": "schema", "semantic"
 
 def is_first(vector: Vector) -> bool:
     return vector.get("form") == "hello"
+
+
+def unmarked(value):
+    """Return `value` with the optional fields of its dataclasses turned into ordinary ones."""
+    if isinstance(value, list):
+        return [unmarked(item) for item in value]
+    if not isinstance(value, Dataclass):
+        return value
+    fields = {
+        name.removesuffix("?"): value_in(item) if name.endswith("?") else item
+        for name, item in value.fields.items()
+    }
+    return Dataclass(value.tag, fields)
 
 
 def test_golden_vectors_exist() -> None:
@@ -65,6 +81,8 @@ def test_a_valid_vector_means_what_its_json_says(vector: Vector) -> None:
     payload = vector["frame"]["payload"]
     if message.kind == "HEARTBEAT":
         assert message["payload"] == frame.payload
+    elif "plain" in vector:
+        assert pack(unmarked(message["message"])).hex() == vector["plain"]
     elif isinstance(payload, dict) and "$msgpack" in payload:
         assert (encode(message).payload == bytes.fromhex(payload["$msgpack"])) is vector["canonical"]
     elif message.kind == "ACTOR_MSG":
@@ -103,4 +121,5 @@ def test_vectors_that_need_a_class_or_time_zone_data_to_reject_are_decoded(vecto
     """The suite's codec keeps type names without instantiating them (VALUE-2), so these vectors round-trip."""
     frame = frame_of(vector)
     assert frame is not None
-    assert encode(decode(frame, first=False)) == frame
+    message = decode(frame, first=False)
+    assert encode(message) == frame or vector["id"] == "BAD-VALUE-TABLE-UNKNOWN-TYPE"  # it is expanded

@@ -301,7 +301,8 @@ def test_every_type_and_extension_and_error_has_a_vector() -> None:
     """Every frame type, extension code and ask error in the tables appears in a valid vector."""
     assert {type["id"] for type in PROTOCOL["types"]} == {vector["frame"]["type"] for vector in VALID}
     text = json.dumps([vector["frame"] for vector in VALID])
-    codes = {int(code) for code in re.findall(r'"\$ext": \{"code": (\d+)', text)}
+    stored = (SPEC / "vectors" / "replicas.json").read_text()
+    codes = {int(code) for code in re.findall(r'"\$ext": \{"code": (\d+)', text + stored)}
     assert {extension["code"] for extension in PROTOCOL["extensions"]} <= codes
     assert all(f'"{error["code"]}"' in text for error in PROTOCOL["ask_errors"])
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, TYPE_NAMES
 from conformance.wire.describe import value_text
-from conformance.wire.extension import Collection, Dataclass, EnumMember, NamedMember
+from conformance.wire.extension import Collection, Dataclass, EnumMember, NamedMember, Shared
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, read
 from conformance.wire.msgpack_writer import Ext, Pairs, Raw, is_dict, is_list, is_set, is_tuple, pack
@@ -83,6 +83,8 @@ def readable_object(value: Any, level: int = 0) -> Any:
             value = {"$type": tag, "value": member}
         case NamedMember(tag, name):
             value = {"$type": tag, "name": name}
+        case Shared(number, content):
+            value = {"$shared": number, "value": content}
         case Collection():
             value = collection_items(value)
         case _:

@@ -60,7 +60,7 @@ async def _echo_vectors(client: Client, *, may_refuse_extensions: bool) -> None:
     """Send the value of each valid vector to `$echo`, as a message and as an ask, and check the replies."""
     for vector in valid("values-plain", "values-extensions"):
         assert vector.frame is not None
-        if "VALUE-10" in vector.rules:  # only replicated actors get these values
+        if "VALUE-10" in vector.rules:  # a node need not read enum members by name (VALUE-4)
             continue
         client.connection.send(replace(vector.frame, name=b"$echo"))
         if "PAYLOAD-6" in vector.rules:  # an ask would nest it one level too deep

@@ -20,6 +20,7 @@ from spec.tools.vectors import (
     messaging,
     raft,
     replicas,
+    tables,
     values,
 )
 from spec.tools.vectors.vector import Group
@@ -32,6 +33,7 @@ GROUPS: Final[tuple[Group, ...]] = (
     messaging.ASKS,
     values.PLAIN,
     values.EXTENSIONS,
+    tables.VALID,
     raft.VOTES,
     raft.REPLICATION,
     raft.SNAPSHOTS,
@@ -42,6 +44,7 @@ GROUPS: Final[tuple[Group, ...]] = (
     invalid_fields.FIELDS,
     invalid_semantics.RAFT,
     invalid_semantics.VALUES,
+    tables.INVALID,
     kv.KV,
     replicas.REPLICAS,
 )
@@ -56,6 +59,7 @@ RETIRED: Final = frozenset(
         "REQUESTS-TWO",
         "RESPONSES-TWO",
         "BAD-LIMITS",
+        "VALUE-DATACLASS-NEWER",
         *(f"BAD-SNAPSHOT-{why}" for why in ("FIELDS", "TIME", "SESSIONS")),
         *(
             f"BAD-BATCH-{why}"

@@ -12,7 +12,7 @@ type Step = dict[str, Any]
 
 MARK = b"\xc1"
 SESSION = bytes.fromhex("5e551011") * 4
-TUPLE, DATETIME, DATE, UUID = 3, 7, 8, 12
+TUPLE, DATETIME, DATE, UUID, SHARED = 3, 7, 8, 12, 20
 
 
 def stamp(number: int, first_index: int = 2) -> bytes:
@@ -57,6 +57,15 @@ def vector(id: str, comment: str, rules: tuple[str, ...], result: str, **content
 
 def log(id: str, comment: str, *steps: Step, after: bytes, rules: tuple[str, ...]) -> Any:
     return vector(f"STORE-{id}", comment, rules, "valid", entries=list(steps), snapshot=after.hex())
+
+
+def attributes(id: str, comment: str, /, **values: Plain) -> dict[str, Any]:
+    """The encoded values of one actor's attributes."""
+    rows = [
+        {"name": name, "value": encode(value).json, "data": packed(value).hex()}
+        for name, value in values.items()
+    ]
+    return vector(f"ATTRIBUTES-{id}", comment, ("VALUE-16",), "valid", attributes=rows)
 
 
 def keys(id: str, comment: str, *pairs: tuple[Plain, str]) -> Any:
@@ -293,6 +302,12 @@ REPLICAS = Group(
             (extension(UUID, bytes(range(16))), "75 000102030405060708090a0b0c0d0e0f"),
         ),
         *IDS,
+        attributes(
+            "SHARED",
+            "The attribute current and the first item of all are one list. The second item is only equal to it",
+            current=extension(SHARED, [0, ["tea"]]),
+            all=[extension(SHARED, [0, ["tea"]]), ["tea"]],
+        ),
         bad("COMMAND-MARK", "Nothing follows the mark", "REQUEST-1", command=MARK),
         bad("RECOVERED-INDEX", "The old index is incomplete", "RESTORE-2", command=MARK + MARK + bytes(7)),
         bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + packed(None)),

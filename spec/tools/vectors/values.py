@@ -90,6 +90,7 @@ PLAIN = Group(
                 (1.5, 6),
             ),
             "A frozenset, an enum, a dataclass that cannot change, a date, a ref, a float",
+            canonical=False,
         ),
         value("MAP-NAN-KEY", mapping((float("nan"), None)), "NaN may be a key once", "VALUE-6"),
         value(
@@ -118,14 +119,7 @@ EXTENSIONS = Group(
         value("DATACLASS-EMPTY", dataclass("Get"), "A dataclass without fields"),
         value("DATACLASS-NESTED", dataclass("Order", id=1, items=[ITEM, ITEM], note=""), "A nested dataclass"),
         value(
-            "DATACLASS-NEWER",
-            dataclass("Add", amount=2, unit="l"),
-            "An unknown field is ignored",
-            "VALUE-3",
-            canonical=False,
-        ),
-        value(
-            "DATACLASS-OLDER", dataclass("Add"), "A missing one takes its default", "VALUE-3", canonical=False
+            "DATACLASS-OLDER", dataclass("Add"), "A missing field takes its default", "VALUE-3", canonical=False
         ),
         value(
             "DATACLASS-ORDER",
@@ -148,13 +142,13 @@ EXTENSIONS = Group(
         value("SET", extension(4, ["a"]), "A set"),
         value("SET-ANY-ORDER", extension(4, [3, 1, 2]), "In another order", canonical=False),
         value("FROZENSET", extension(5, [extension(5, [])]), "A set in a set"),
-        value("ENUM", enum("Color", 1), "An enum's member by its value"),
-        value("ENUM-STR", enum("Color", "blue"), "The value may be of any kind"),
-        value("ENUM-TUPLE", enum("Color", extension(3, [1, 2])), "An extension value"),
-        value("FLAGS", enum("Access", 3), "Flags combined"),
-        value("MEMBER", member("Color", "RED"), "A member by its name", "VALUE-10", canonical=False),
-        value("MEMBER-FLAGS", member("Access", ["READ", "WRITE"]), "Two flags", "VALUE-10", canonical=False),
-        value("MEMBER-NO-FLAGS", member("Access", []), "No flag is set", "VALUE-10", canonical=False),
+        value("ENUM", enum("Color", 1), "An enum's member by its value", canonical=False),
+        value("ENUM-STR", enum("Color", "blue"), "The value may be of any kind", canonical=False),
+        value("ENUM-TUPLE", enum("Color", extension(3, [1, 2])), "An extension value", canonical=False),
+        value("FLAGS", enum("Access", 3), "Flags combined", canonical=False),
+        value("MEMBER", member("Color", "RED"), "A member by its name", "VALUE-10"),
+        value("MEMBER-FLAGS", member("Access", ["READ", "WRITE"]), "Two flags", "VALUE-10"),
+        value("MEMBER-NO-FLAGS", member("Access", []), "No flag is set", "VALUE-10"),
         value(
             "LOOSE",
             extension(1, ["shop.orders:Add", mapping(("amount", 2), ("$loose", ["amount"]))]),
