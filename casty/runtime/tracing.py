@@ -19,6 +19,7 @@ from typing import Any, Final, cast
 from casty.actor import Actor, ActorRef, Envelope, Interceptor, Mailbox, Operation
 from casty.base.arguments import checked_callable, shown_value
 from casty.base.logs import current_node
+from casty.errors import MessageTooLargeError, SerializationError
 from casty.runtime.hooks import explain_hook_error
 from casty.runtime.mailbox import BoundedMailbox
 
@@ -60,6 +61,8 @@ class Tracing:
     def __init__(self, variables: tuple[ContextVar[Any], ...], interceptor: Interceptor | None) -> None:
         self.variables = variables
         self._interceptor = interceptor
+        built_in = interceptor.variables if isinstance(interceptor, Instrumentation) else ()
+        self._built_in_names = frozenset(variable.name for variable in built_in)
         self.sender: Values = ()
         """The context values of the most recently dequeued message, valid until its `receive` starts."""
 
@@ -74,6 +77,24 @@ class Tracing:
             for variable, value in zip(self.variables, self.values(), strict=True)
             if value is not _UNSET
         }
+
+    def encode(self, encode: Callable[[object], bytes], bytes_max: int | None = None) -> bytes | None:
+        """Encode the propagated context variables that are set, or return None if there are none.
+
+        The variables of a built-in interceptor are left out if necessary, which only breaks the trace.
+
+        Raises:
+            SerializationError: The application's variables cannot be encoded, or exceed `bytes_max`.
+                Without them, the receiver would act on their defaults, such as another tenant.
+        """
+        headers = self.headers()
+        try:
+            return _encode_headers(headers, encode, bytes_max)
+        except SerializationError:
+            if self._built_in_names.isdisjoint(headers):
+                raise
+        own = {name: value for name, value in headers.items() if name not in self._built_in_names}
+        return _encode_headers(own, encode, bytes_max)
 
     def run_with(self, headers: Mapping[object, object], deliver: Callable[[], None]) -> None:
         """Call `deliver` in a fresh context that holds the variables received from another node."""
@@ -123,13 +144,46 @@ class Tracing:
 
         The copy is prepared so that `set_values` can later unset the propagated variables.
         """
-        # A variable can be reset only in the context where it was set, so start from an empty one.
+        # A variable can be reset only in the context where it was set, so start without them.
+        context = self.without_values(caller)
+        context.run(self.set_values, self.values())
+        return context
+
+    def without_values(self, caller: Context) -> Context:
+        """Copy a `contextvars` context, except for the propagated variables."""
         context = Context()
         for variable, value in caller.items():
             if variable not in self.variables and variable is not _tokens:
                 context.run(variable.set, value)
-        context.run(self.set_values, self.values())
         return context
+
+
+def _encode_headers(
+    headers: dict[str, object], encode: Callable[[object], bytes], bytes_max: int | None
+) -> bytes | None:
+    if not headers:
+        return None
+    try:
+        data = encode(headers)
+    except (SerializationError, MessageTooLargeError) as error:
+        raise SerializationError(f"the context ({', '.join(headers)}) cannot be sent: {error}") from error
+    if bytes_max is not None and len(data) > bytes_max:
+        raise SerializationError(
+            f"the context ({', '.join(headers)}) cannot be sent: it has {len(data):,} bytes, and the limit is "
+            f"{bytes_max:,}; put large values in the message"
+        )
+    return data
+
+
+def decode_headers(decode: Callable[[bytes], object], data: bytes) -> Mapping[object, object]:
+    """Decode a result of `Tracing.encode` into the values by name, or raise SerializationError."""
+    try:
+        headers = decode(data)
+    except SerializationError as error:
+        raise SerializationError(f"the message's context cannot be decoded: {error}") from error
+    if not isinstance(headers, dict):
+        raise SerializationError(f"the message's context is a {type(headers).__name__}, not a dict")
+    return cast("dict[object, object]", headers)
 
 
 class TracedMailbox(BoundedMailbox):

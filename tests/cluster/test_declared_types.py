@@ -31,6 +31,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     Request,
+    SerializationError,
     UnknownTypeError,
 )
 from casty.serialization.packing import array_of_packed, extension, pack, record_of_packed
@@ -264,9 +265,11 @@ async def follow_changes(peers: Peers) -> None:
 
 async def propagate_context(peers: Peers) -> None:
     tenant.set(Forged())
-    await peers.client.ref("shelf/1", Shelf).ask("message")
-    assert await peers.report() == {"seen": ["message"], "progress": None, "tenant": None}
-    assert await peers.non_member.ref("echo", node="n1").ask(1) == "int"
+    for ref in (peers.client.ref("shelf/1", Shelf), peers.non_member.ref("echo", node="n1")):
+        with pytest.raises(SerializationError, match=r"context cannot be decoded.*not accepted from clients"):
+            await ref.ask("message")
+    tenant.set(None)
+    assert (await peers.report())["seen"] == []
 
 
 async def ask_ordinary_actor(peers: Peers) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import Context as Variables
 from contextvars import ContextVar
 from itertools import count
@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorRef, Context
+from casty import Actor, ActorRef, Context, ReplicatedActor, SerializationError
+from casty.runtime.tracing import Instrumentation
+from casty.testing import Cluster, run
 from casty.wire.messages import SenderContext
 from tests.cluster.actors import Point
 from tests.cluster.harness import client, dialled, meshed, pair
@@ -70,23 +72,104 @@ async def test_node_that_propagates_no_context_variables_still_receives_messages
         assert await told(await b.lookup("teller"), "r1", "r2") == ("unset", "unset")
 
 
-async def test_unserializable_context_values_are_omitted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """MSG-13 A message is still delivered if its context is unserializable, too large or malformed."""
-    other: ContextVar[object] = ContextVar("other")
-    async with pair(context=[request_id, other]) as (a, b):
+@pytest.mark.parametrize("value", [object(), "x" * 9000], ids=["unserializable", "too large"])
+async def test_context_that_cannot_be_sent_raises_in_the_sender(value):
+    """[ACTOR-48] The actor would otherwise run with the variable's default."""
+    async with pair(context=[request_id]) as (a, b):
         await a.spawn(Teller, name="teller")
         teller = await b.lookup("teller")
-        mixed = Variables()
-        mixed.run(request_id.set, "r1")
-        mixed.run(other.set, object())  # request_id is still propagated
-        assert await asyncio.create_task(teller.ask("ask"), context=mixed) == (None, "r1")
-        assert await told(teller, "x" * 9000, "x" * 9000) == ("unset", "unset")
-        dialled(b, "a").send(node_of(b).wire.encode(SenderContext(b"\xc1")))
-        assert await told(teller) == ("unset", "unset")
-    variables, first, second = logged(caplog)
-    assert variables.startswith("the context variable other of a message to node a was dropped: ")
-    assert first.startswith("the context of a message to node a was dropped: ")
-    assert second.startswith("the context of a message from node b was dropped: ")
+        token = request_id.set(value)
+        for call in (teller.send, teller.ask):
+            with pytest.raises(SerializationError, match=r"the context \(request_id\) cannot be sent"):
+                await call("send")
+        assert await b.lookup("teller") == teller  # built-in actors need no context
+        request_id.reset(token)
+        assert await teller.ask("ask") == (None, "unset")
+
+
+@pytest.mark.parametrize("values", [b"\xc1", b"\x90"], ids=["not msgpack", "not a map"])
+async def test_context_that_cannot_be_decoded_fails_only_its_own_message(values, caplog):
+    """MSG-13"""
+    async with pair(context=[request_id]) as (a, b):
+        await a.spawn(Teller, name="teller")
+        teller = await b.lookup("teller")
+        frame = node_of(b).wire.encode(SenderContext(values))
+        dialled(b, "a").send(frame)
+        await teller.send("send")
+        dialled(b, "a").send(frame)
+        with pytest.raises(SerializationError, match="the message's context"):
+            await teller.ask("send")
+        assert await teller.ask("ask") == (None, "unset")
+    assert "was dropped: the message's context" in logged(caplog)[0]
+
+
+class ShardedTeller(Teller):
+    def __init__(self, key, lease):
+        super().__init__()
+
+
+class ReplicatedTeller(ReplicatedActor[str]):
+    async def receive(self, msg, ctx):
+        ctx.reply(request_id.get("unset"))
+
+
+def declare_tellers(system):
+    system.distribute("sharded", ShardedTeller)
+    system.replicate("replicated", ReplicatedTeller)
+
+
+@pytest.mark.parametrize(("name", "kind"), [("sharded", ShardedTeller), ("replicated", ReplicatedTeller)])
+def test_unserializable_context_raises_for_distributed_and_replicated_actors(name, kind):
+    """[ACTOR-48] It does so even on the actor's own node."""
+
+    async def call_from(system):
+        request_id.set(object())
+        ref = system.ref(f"{name}/1", kind)
+        for call in (ref.send, ref.ask):
+            with pytest.raises(SerializationError, match="cannot be sent"):
+                await call("send")
+
+    async def main():
+        cluster = Cluster()
+        outsider = await cluster.start(1, declare_tellers, context=[request_id])
+        await cluster.run_on("n1", call_from)
+        await asyncio.create_task(call_from(outsider))
+        await asyncio.create_task(call_from(cluster.connect()))
+
+    run(main)
+
+
+def test_distributed_actor_refuses_a_clients_context_with_an_undeclared_class():
+    async def main():
+        cluster = Cluster()
+        await cluster.start(1, declare_tellers, context=[request_id])
+        request_id.set(Point(1, 2))
+        with pytest.raises(SerializationError, match=r"context cannot be decoded.*Point"):
+            await cluster.connect().ref("sharded/1", ShardedTeller).ask("ask")
+
+    run(main)
+
+
+class Baggage(Instrumentation):
+    """A built-in interceptor with a variable of its own, like `casty.otel.Spans`."""
+
+    variables = (ContextVar("baggage"),)
+
+    def __call__(self, operation, ref, message):
+        return nullcontext()
+
+    def failed(self, address, kind, text, *, is_declared):
+        pass
+
+
+async def test_the_variable_of_tracing_is_dropped_to_make_room_for_the_applications():
+    """[ACTOR-48]"""
+    async with pair(context=[request_id], interceptor=Baggage()) as (a, b):
+        await a.spawn(Teller, name="teller")
+        teller = await b.lookup("teller")
+        Baggage.variables[0].set("x" * 9000)
+        request_id.set("r1")
+        assert await teller.ask("ask") == (None, "r1")
 
 
 class Tracer:

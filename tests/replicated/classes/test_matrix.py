@@ -47,7 +47,7 @@ def expected_outcome(kind: Kind, cell: Cell) -> str:
         return "arrived" if kind.location == "package" else "refused"
     if cell.sender != "client" or cell.carrier in REPLIES or cell.carrier == "error":
         return "arrived"
-    return "dropped" if cell.carrier in ("progress", "context", "job_error") else "refused"
+    return "dropped" if cell.carrier in ("progress", "job_error") else "refused"
 
 
 class Scenario:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextvars import ContextVar
 from dataclasses import dataclass, make_dataclass
 from typing import Any
 
@@ -13,8 +12,6 @@ import casty
 from casty import DistributedActorSystem, Done, Failed, Job, ReplicatedActor, ReplicatedContext
 from casty.testing import Cluster
 from tests.replicated.classes.modules import add_module
-
-variable = ContextVar[object]("variable")
 
 
 @dataclass
@@ -70,7 +67,7 @@ async def test_class_that_is_accepted_only_after_sending_is_reported_once(
     assert "call system.register_type(payments.Card) on every member" in warning
 
 
-@pytest.mark.parametrize("carrier", ["context", "progress", "error"])
+@pytest.mark.parametrize("carrier", ["progress", "error"])
 async def test_class_of_a_dropped_value_is_reported_once(
     cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture, carrier: str
 ) -> None:
@@ -81,11 +78,9 @@ async def test_class_of_a_dropped_value_is_reported_once(
             ctx.report_progress(payments.Plain())
         raise casty.ApplicationError(payments.Plain() if carrier == "error" else "declined")
 
-    await cluster.start(1, setup, context=[variable])
+    await cluster.start(1, setup)
     client = cluster.connect()
     client.worker(Charge, charge)
-    if carrier == "context":
-        variable.set(payments.Plain())
     for _ in range(2):
         await client.ref("invoice").ask("pay")
         await asyncio.sleep(1)
@@ -98,15 +93,20 @@ async def test_class_of_a_dropped_value_is_reported_once(
 async def test_invented_names_neither_flood_the_log_nor_hide_a_real_class(
     cluster: Cluster, payments: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await cluster.start(1, setup, context=[variable])
+    await cluster.start(1, setup)
     client = cluster.connect()
-    for number in range(120):
-        invented = make_dataclass(f"Invented{number}", [])
+    classes = [make_dataclass(f"Invented{number}", []) for number in range(120)]
+    for number, invented in enumerate(classes):
         client.register_type(invented, f"os:system('{number}')")
-        variable.set(invented())
-        await client.ref("invoice").ask("read")
-    variable.set(payments.Plain())
-    await client.ref("invoice").ask("read")
+    classes.append(payments.Plain)
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> None:
+        raise casty.ApplicationError(classes.pop(0)())
+
+    client.worker(Charge, charge)
+    while classes:
+        await client.ref("invoice").ask("pay")
+        await asyncio.sleep(0.1)
     *about_invented, last = warnings_in(caplog)
     assert len(about_invented) == 100
     assert all("register_type(...)" in warning for warning in about_invented)
