@@ -409,7 +409,7 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
 
 @case("M-18", "MSG-13", "FRAME-6", "PAYLOAD-2", harm=Harm.PROTOCOL)
 async def context_frame_does_not_affect_delivery(env: CaseEnv) -> None:
-    """An ask or message is handled regardless of what the preceding CONTEXT frame contains.
+    """A built-in actor handles an ask or message regardless of what the preceding CONTEXT frame contains.
 
     given: n1 leads a single-node cluster
     when: a client asks $echo three times, after a CONTEXT with one value, with a type that no node admits,
