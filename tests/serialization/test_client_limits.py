@@ -206,7 +206,7 @@ def test_long_integers_and_nested_dataclasses_have_a_high_decoding_cost() -> Non
     """CLIENT-6: An integer's estimated decoding cost grows with the square of its length, and a large list
     inside 80 nested dataclasses exceeds the cost limit.
     """
-    assert decoding_cost(codec().encode(1 << (8 * 6400 - 2)), 1 << 30) == 8 + 6400 // 256 + 6400**2 // 128
+    assert decoding_cost(codec().encode(1 << (8 * 6400 - 2)), 1 << 30) == 64 + 6400 // 32 + 6400**2 // 16
     nested: object = [0] * 10_000
     for _ in range(80):
         nested = Box(nested)

@@ -16,7 +16,7 @@ from casty import Actor, Client, Context, DistributedActorSystem
 from casty.base import _protocol as p
 from casty.network import admission
 from casty.replicated.protocol.requests import OBSERVE, OPEN, QUERY
-from casty.serialization.packing import pack
+from casty.serialization.packing import extension, pack
 from casty.testing.sim.process import Process
 from casty.wire.frames import encode_frame
 from tests.network.inside import mesh_of, node_of
@@ -100,7 +100,7 @@ class Intruder:
         """Send an oversized frame, a deeply nested value, and a value that is too expensive to decode."""
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", bytes(p.FRAME_BYTES_MAX))[:LARGE_BYTES])
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", b"\x91" * 50_000 + b"\x90"))
-        await self._dial(_ask("hostile", [list[int]()] * (p.WEIGHT_MAX // 3 + 1)))
+        await self._dial(_ask("hostile", extension(p.EXT_BIGINT, b"\x01" * 9000)))
 
     async def bad_names(self) -> None:
         """Try to forge a log line, first through an exception's text and then through actor names."""
