@@ -68,6 +68,8 @@ class Platform:
     """Whether a watchdog thread detects code that blocks the event loop."""
     has_signals = True
     """Whether `serve` may install a signal handler."""
+    warns_of_key_leak = True
+    """Whether a node warns about a Python that leaks dict keys. A simulation's log must not depend on that."""
     checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
     """Whether to check a replicated actor's state for shared objects after every message (ACTOR-95)."""
     failure_observer: FailureObserver | None = None

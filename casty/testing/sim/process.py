@@ -85,6 +85,7 @@ class Process(Platform):
 
     has_watchdog = False
     has_signals = False
+    warns_of_key_leak = False
     checks_states = True
 
     def __init__(self, host: Host) -> None:
