@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime, time, timezone, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
@@ -33,7 +34,7 @@ def with_sendable_zone[M: (datetime, time)](value: M) -> M:
     fixed = _with_fixed_offset(value)
     # Parsers and cloud SDKs attach the machine's own zone to plain timestamps, so it must stay sendable.
     # It becomes an offset, as it does in `datetime.astimezone()`.
-    if isinstance(value, datetime) and not _is_local(zone) and _has_summer_time(value):
+    if not _is_local(zone) and _has_summer_time(value):
         raise ValueError(
             f"the value's tzinfo, a {type(zone).__name__}, has no known name, so it would lose its daylight "
             "saving rules; use zoneinfo.ZoneInfo, or convert the value to UTC"
@@ -88,10 +89,10 @@ def _in_zone[M: (datetime, time)](value: M, zone: ZoneInfo) -> M:
         return moved
     # They can differ about a time that the clocks skip or repeat, and pytz keeps its offset after arithmetic.
     fixed = _with_fixed_offset(value)
-    try:
-        return fixed.astimezone(zone) if isinstance(fixed, datetime) else fixed
-    except OverflowError:  # within a day of `datetime.min` or `datetime.max`
-        return fixed
+    if isinstance(fixed, datetime):
+        with suppress(OverflowError):  # within a day of `datetime.min` or `datetime.max`
+            return fixed.astimezone(zone)
+    return fixed
 
 
 def _with_fixed_offset[M: (datetime, time)](value: M) -> M:
@@ -107,6 +108,8 @@ def _is_local(zone: tzinfo) -> bool:
     return type(zone).__name__ in _LOCAL_ZONE_CLASSES or _name_of(zone) == "/etc/localtime"
 
 
-def _has_summer_time(value: datetime) -> bool:
+def _has_summer_time(value: datetime | time) -> bool:
+    if not isinstance(value, datetime):
+        return False
     offset = value.utcoffset()
     return any(value.replace(month=month, day=1).utcoffset() != offset for month in (1, 7))
