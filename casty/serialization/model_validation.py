@@ -1,103 +1,186 @@
-"""Lets pydantic accept or reject a message without changing it. Pure.
+"""Let pydantic accept or reject the models in a value, without changing them.
 
-Validators get a copy of each field, because they may change a value in place. Afterward, the validated fields
-are compared with those that were sent, because the receiver gets the latter.
+The receiver gets exactly the values that were sent, because the sender's validators have already transformed
+them. Pydantic therefore validates copies. Where it can, it gets the outermost models as a list of nested dicts,
+and validates them strictly in one call. This shortcut can only accept. In every other case, and for every
+refusal, `PydanticCodec.validate` decides about one model at a time.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Set
-from copy import deepcopy
-from functools import lru_cache
-from operator import is_not
-from typing import Any
+import sys
+import typing
+from collections.abc import Callable, Iterable
+from enum import Enum
+from functools import cached_property
+from itertools import groupby
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal
 
-from casty.serialization.dataclass_codec import IMMUTABLE
+from casty.errors import SerializationError
+from casty.serialization.client_limits import check_conversions, check_exponents
+from casty.serialization.dataclass_codec import IMMUTABLE, construction_error
+from casty.serialization.model_values import copy_for_validators
+from casty.serialization.record_codecs import PydanticCodec
 from casty.serialization.records import is_model
 
+type Convert = Callable[[Any, list[object]], object]
+"""Returns pydantic's input for a field's value. Each model that it turns into a dict is added to the list."""
 
-def copy_for_validators(value: object) -> object:
-    """Return what `deep_copy` would, but several times as fast for lists, dicts and plain models."""
-    if type(value) in IMMUTABLE:
-        return value
-    try:
-        return _copy(value, {})
-    except Exception:  # classes with a custom encoder need not support copying
-        return value
+_CONTAINERS: Final[frozenset[object]] = frozenset({list, dict, tuple, set, frozenset})
+_UNIONS: Final = (typing.Union, UnionType)
 
 
-def _copy(value: Any, memo: dict[int, Any]) -> object:
-    """Copy a value as `deepcopy` does. `memo` preserves shared objects, which even a decoded value can have."""
-    identity = id(value)
-    if identity in memo:
-        return memo[identity]
-    kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
-    if kind is list or (kind is dict and IMMUTABLE.issuperset(map(type, value))):
-        copy = value.copy()
-        items = copy
-    elif _is_plain_model(kind) and not value.__pydantic_extra__:
-        copy = value.__copy__()
-        items = copy.__dict__
-    else:
-        return deepcopy(value, memo)
-    memo[identity] = copy
-    entries = enumerate(items) if kind is list else items.items()
-    for key, item in entries:
-        if type(item) not in IMMUTABLE:
-            items[key] = _copy(item, memo)
-    return copy
+class _NoShortcutError(Exception):
+    """Strict validation of dicts could accept a value of the wrong type, or miss a validator."""
 
 
-@lru_cache(4096)
-def _is_plain_model(cls: Any) -> bool:
-    """Return whether `cls` is a model that has no private attributes, and leaves copying to pydantic."""
-    return (
-        is_model(cls)
-        and not cls.__private_attributes__
-        and all(method.__module__.startswith("pydantic.") for method in (cls.__copy__, cls.__deepcopy__))
+class ModelValidator:
+    """Validates pydantic models and dataclasses. With `is_limited`, `client_limits` also apply."""
+
+    def __init__(self, *, is_limited: bool = False) -> None:
+        self._is_limited = is_limited
+        self._shortcuts: dict[object, _Shortcut] = {}
+
+    def add(self, codec: PydanticCodec, cls: type | None = None) -> None:
+        """Prepare to validate the instances of a codec's class, or those of `cls`, which is sent like it."""
+        key = cls or codec.cls
+        if key not in self._shortcuts or self._shortcuts[key].codec is not codec:
+            self._shortcuts[key] = _Shortcut(codec, self._shortcuts)
+
+    def validate(self, models: Iterable[object]) -> None:
+        """Raise `SerializationError` if a model is invalid. Each model must come before those inside it."""
+        validated: set[int] = set()
+        for cls, group in groupby(models, type):
+            outermost = [model for model in group if id(model) not in validated]
+            shortcut = self._shortcuts[cls]
+            if not outermost or shortcut.codec.is_restricted:
+                continue
+            inner: list[object] = []
+            if shortcut.accepts(outermost, inner, is_limited=self._is_limited):
+                validated.update(map(id, inner))
+                continue
+            for model in outermost:
+                self._validate_one(shortcut.codec, model)
+
+    def _validate_one(self, codec: PydanticCodec, model: object) -> None:
+        fields = codec.fields_in(model)
+        if self._is_limited:
+            check_conversions(codec, fields)
+        try:
+            codec.validate(fields)
+        except (SerializationError, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # user code must not stop the node, even with SystemExit
+            raise construction_error(codec, error, fields) from error
+
+
+class _Shortcut:
+    """Validates many models of one class, with the models inside them. `others` has the shortcuts by class."""
+
+    def __init__(self, codec: PydanticCodec, others: dict[object, _Shortcut]) -> None:
+        self.codec = codec
+        self._others = others
+
+    def accepts(self, models: list[object], inner: list[object], *, is_limited: bool) -> bool:
+        """Return True only if the models are valid. `inner` then holds those that were validated with them."""
+        try:
+            converters = self._converters
+            if converters is None:
+                return False
+            rows = (
+                [self._input_of(each, inner) for each in models]
+                if converters
+                else [*map(dict, map(vars, models))]
+            )
+            if is_limited:
+                check_exponents(self.codec, rows)
+            self._list_adapter.validate_python(rows, strict=True, by_alias=False, by_name=True)
+        except KeyboardInterrupt:
+            raise
+        except BaseException:  # a validator may raise anything
+            return False
+        return True
+
+    def _input_of(self, model: object, inner: list[object]) -> dict[str, object]:
+        converters = self._converters
+        if converters is None:
+            raise _NoShortcutError
+        row = model.__dict__.copy()
+        for name, convert in converters:
+            row[name] = convert(row[name], inner)
+        return row
+
+    @cached_property
+    def _list_adapter(self) -> Any:
+        cls: Any = self.codec.cls
+        return sys.modules["pydantic"].TypeAdapter(list[cls])
+
+    @cached_property
+    def _converters(self) -> list[tuple[str, Convert]] | None:
+        """The fields that cannot be passed as they are, or None if the class has no shortcut."""
+        codec = self.codec
+        if not codec.is_plain_model or codec.is_restricted or codec.has_input_hooks:
+            return None
+        cls: Any = codec.cls
+        try:
+            converters = {
+                name: self._converter(info.annotation) for name, info in cls.__pydantic_fields__.items()
+            }
+        except _NoShortcutError:
+            return None
+        return [(name, convert) for name, convert in converters.items() if convert is not None]
+
+    def _converter(self, hint: Any) -> Convert | None:
+        """Return the function that prepares the values of an annotation, or None if they need none."""
+        if _names_only(hint, frozenset()):
+            return None
+        if _names_only(hint, _CONTAINERS | {Any}):
+            # The validator of an enclosing model may change such a value in place, too.
+            return lambda value, inner: copy_for_validators(value)
+        origin = typing.get_origin(hint)
+        arguments = [each for each in typing.get_args(hint) if each is not NoneType]
+        if origin is None and isinstance(hint, type) and is_model(hint):
+            return self._model_converter(hint)
+        is_optional = origin in _UNIONS and len(arguments) == 1
+        is_map = origin is dict and _names_only(arguments[0], frozenset())
+        if not (is_optional or is_map or origin in (list, Annotated)):
+            raise _NoShortcutError
+        convert = self._converter(arguments[is_map])
+        assert convert is not None, "the annotation names a model"
+        if origin is list:
+            return lambda items, inner: [convert(item, inner) for item in _exactly(list, items)]
+        if is_map:
+            return lambda pairs, inner: {
+                key: convert(item, inner) for key, item in _exactly(dict, pairs).items()
+            }
+        return lambda value, inner: None if value is None else convert(value, inner)
+
+    def _model_converter(self, cls: type) -> Convert:
+        def convert(model: object, inner: list[object]) -> object:
+            if type(model) is not cls:  # a subclass has its own validators, and a dict would pass for a model
+                raise _NoShortcutError
+            inner.append(model)
+            return self._others[cls]._input_of(model, inner)
+
+        return convert
+
+
+def _exactly(kind: type, value: object) -> Any:
+    if type(value) is not kind:
+        raise _NoShortcutError
+    return value
+
+
+def _names_only(hint: Any, others: frozenset[object]) -> bool:
+    """Return whether an annotation consists of immutable scalars, enums, unions and the types in `others`."""
+    origin = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
+    if origin is Literal or hint is ...:
+        return True
+    if origin is Annotated:
+        return _names_only(arguments[0], others)
+    is_scalar = origin is None or origin in IMMUTABLE or (isinstance(origin, type) and issubclass(origin, Enum))
+    return (is_scalar or origin in _UNIONS or origin in others) and all(
+        _names_only(each, others) for each in arguments
     )
-
-
-def is_coerced(sent: Any, checked: Any) -> bool:
-    """Return whether validation coerced any part of a value to a different type, such as "5" to 5."""
-    if sent is checked:
-        return False
-    if type(sent) is not type(checked):
-        return bool(sent != checked)
-    kind: type = type(sent)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
-    if issubclass(kind, dict):
-        # Validating a TypedDict reorders its keys, and drops unknown ones.
-        if all(type(key) is str for key in sent) and sent.keys() >= checked.keys():
-            return any(is_coerced(sent[key], value) for key, value in checked.items())
-        if len(checked) < len(sent) and _has_coerced_item(set(sent), set(checked)):
-            return True  # two keys have become one, such as 1 and "1"
-        return any(map(is_coerced, sent.items(), checked.items()))
-    if issubclass(kind, (list, tuple, deque)):
-        # Usually, pydantic has kept every item.
-        return any(map(is_not, sent, checked)) and any(map(is_coerced, sent, checked))
-    return issubclass(kind, (set, frozenset)) and _has_coerced_item(sent, checked)
-
-
-def _has_coerced_item(sent: Set[object], checked: Set[object]) -> bool:
-    """Return whether validation coerced an item of a set.
-
-    The items cannot be paired, so their types are compared. An item may change its value, or merge with another
-    of its type. If it disappears together with its type, it has merged with an item of another type.
-    """
-    if not checked or sent == checked:
-        return False
-    before = set(map(_types_in, sent - checked))
-    after = set(map(_types_in, checked - sent))
-    has_new_type = bool(before) and not after <= before
-    return has_new_type or not before <= set(map(_types_in, checked))
-
-
-def _types_in(item: Any) -> object:
-    """Return the type of a set's item, together with the types of the values that it contains."""
-    kind: type[Any] = type(item)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
-    if issubclass(kind, tuple):
-        return kind, tuple(map(_types_in, item))  # pyright: ignore[reportUnknownVariableType] (any items)
-    if issubclass(kind, frozenset):
-        return kind, frozenset(map(_types_in, item))  # pyright: ignore[reportUnknownVariableType] (any items)
-    return kind

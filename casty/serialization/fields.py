@@ -1,0 +1,79 @@
+"""Describe the fields of a record class once, for the code that writes and reads its instances.
+
+`codegen` generates the functions for single records from this description. `columns` and `record_reader` use it
+for tables.
+"""
+
+from __future__ import annotations
+
+import functools
+from types import NoneType
+from typing import Any, Final, NamedTuple
+
+from casty.base._protocol import OPTIONAL_BYTES_MAX
+from casty.serialization.dataclass_codec import ABSENT, DataclassCodec
+from casty.serialization.field_types import Check, field_checks
+from casty.serialization.packing import pack
+from casty.serialization.record_codecs import ConvertedCodec
+from casty.serialization.records import is_model, is_named_tuple
+
+_ONE_ENCODING: Final = frozenset({NoneType, bool, int, str, bytes})
+"""The types whose equal values have equal bytes. That excludes float, because -0.0 equals 0.0."""
+
+
+class Field(NamedTuple):
+    """One field of a record class."""
+
+    name: str
+    stored_name: str
+    """The name in encoded records, which `stored_as` may have kept from an earlier version."""
+    may_be_absent: bool
+    default: object
+    """The constant default, or `ABSENT`. A field that equals it is marked as optional (COMMIT-8)."""
+    packed_default: bytes | None
+    """The encoding of every value that equals the default, if that is known in advance."""
+    check: Check | None
+    """Tests a value against the annotation, or is None if every value passes."""
+
+
+@functools.lru_cache(4096)
+def describe(codec: DataclassCodec) -> tuple[Field, ...]:
+    """Return the fields of a record class, in the order of their definition."""
+    checks = field_checks(codec)
+    return tuple(
+        Field(
+            name,
+            codec.stored_names.stored(name),
+            name not in codec.at_init,
+            codec.constants.get(name, ABSENT),
+            _packed(codec.constants.get(name, ABSENT)),
+            checks.get(name),
+        )
+        for name in codec.keys
+    )
+
+
+def _packed(default: object) -> bytes | None:
+    if type(default) not in _ONE_ENCODING:
+        return None
+    try:
+        data = pack(default)
+    except (OverflowError, UnicodeEncodeError):  # a big integer, or a lone surrogate
+        return None
+    return data if len(data) <= OPTIONAL_BYTES_MAX else None
+
+
+def may_have_other_attributes(codec: DataclassCodec) -> bool:
+    """Return whether a program can give an instance an attribute that is not a field."""
+    cls: Any = codec.cls
+    return bool(cls.__dictoffset__) and not isinstance(codec, ConvertedCodec) and not is_model(cls)
+
+
+def is_mutable(codec: DataclassCodec) -> bool:
+    """Return whether instances can change, so that it matters if two references to one become two objects."""
+    cls: Any = codec.cls
+    if isinstance(codec, ConvertedCodec):
+        return cls.__hash__ in (None, object.__hash__)
+    if is_model(cls):
+        return not cls.model_config.get("frozen")
+    return not is_named_tuple(cls) and not cls.__dataclass_params__.frozen
