@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorRef, Context, ReplicatedActor, SerializationError
+from casty import Actor, ActorFailedError, ActorRef, Context, ReplicatedActor, SerializationError
 from casty.runtime.tracing import Instrumentation
 from casty.testing import Cluster, run
 from casty.wire.messages import SenderContext
@@ -146,6 +146,31 @@ def test_distributed_actor_refuses_a_clients_context_with_an_undeclared_class():
         request_id.set(Point(1, 2))
         with pytest.raises(SerializationError, match=r"context cannot be decoded.*Point"):
             await cluster.connect().ref("sharded/1", ShardedTeller).ask("ask")
+
+    run(main)
+
+
+def test_replicated_actor_refuses_a_context_that_it_cannot_decode():
+    """[ACTOR-48]"""
+
+    def unreadable(text):
+        raise ValueError("no such tenant")
+
+    class Tenant:
+        pass
+
+    def setup(system):
+        declare_tellers(system)
+        system.register_type(Tenant, "Tenant", encode=lambda tenant: "acme", decode=unreadable)
+
+    async def main():
+        cluster = Cluster()
+        await cluster.start(1, setup, context=[request_id])
+        caller = cluster.connect()
+        caller.register_type(Tenant, "Tenant", encode=lambda tenant: "acme", decode=lambda text: Tenant())
+        request_id.set(Tenant())
+        with pytest.raises(ActorFailedError, match="context cannot be decoded"):
+            await caller.ref("replicated/1").ask("ask")
 
     run(main)
 
