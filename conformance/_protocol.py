@@ -175,6 +175,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("requests", "u63", optional=True),
             Field("crashes", "bin", optional=True),
             Field("tentative", "bool", optional=True),
+            Field("tables", "bool", optional=True),
         ),
         "PEER_LIST.peers": (
             Field("peers", "list<peer>"),

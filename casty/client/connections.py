@@ -351,7 +351,8 @@ class Connections:
             each for each in self._targets.values() if each.connection is connection
         )
         hello = Hello(me.node_id, me.cluster, me.store_id, me.boot_id, "actor", NO_ADDRESS, 1, member=False)
-        connection.send(self._endpoint.wire.encode(hello._replace(light=True, requests=REQUESTS_VERSION)))
+        hello = hello._replace(light=True, requests=REQUESTS_VERSION, tables=True)
+        connection.send(self._endpoint.wire.encode(hello))
         if self._endpoint.is_ending:
             connection.abort()
 

@@ -20,6 +20,7 @@ from casty.wire.messages import (
     Undecodable,
     WireMessage,
 )
+from casty.wire.plain_frames import plain_frames
 from tests.support import for_each
 from tests.wire.nodes import Node, frame_of, new_node
 from tests.wire.orders import orders_registry
@@ -45,7 +46,9 @@ def decode(node: Node, vector: Vector, frame: Frame) -> WireMessage:
 def encode(node: Node, message: Any, sender: str) -> bytes:
     if type(message).__module__ == "casty.raft.messages":
         return node.messages.encode_raft(sender, message)
-    return node.messages.encode(message)
+    data = node.messages.encode(message)
+    has_value = data[0] in (p.ACTOR_MSG, p.ASK_REQ, p.ASK_RES)
+    return plain_frames(data, p.FRAME_BYTES_MAX) if has_value else data
 
 
 def undecodable(message: WireMessage) -> SerializationError | None:

@@ -77,6 +77,7 @@ HELLO = Group(
         hello("HELLO-UNKNOWN-FIELD", "A later version's field", "PAYLOAD-1", zone="eu", canonical=False),
         hello("HELLO-EMPTY-CLUSTER", "The cluster name may be any str", "HELLO-4", cluster=""),
         hello("HELLO-TENTATIVE", "A dialer that can confirm its connection", "PEER-24", tentative=True),
+        hello("HELLO-TABLES", "A node that reads tables and optional fields", "VALUE-15", tables=True),
         hello("HELLO-REVISION", "A member with a data directory", "HELLO-10", revision=4711),
         hello(
             "HELLO-BOOTS",
