@@ -59,7 +59,7 @@ def log(id: str, comment: str, *steps: Step, after: bytes, rules: tuple[str, ...
     return vector(f"STORE-{id}", comment, rules, "valid", entries=list(steps), snapshot=after.hex())
 
 
-def attributes(id: str, comment: str, /, **values: Plain) -> dict[str, Any]:
+def attributes(id: str, comment: str, /, **values: Plain) -> Any:
     """The encoded values of one actor's attributes."""
     rows = [
         {"name": name, "value": encode(value).json, "data": packed(value).hex()}
