@@ -24,8 +24,9 @@ from casty import ApplicationError, SerializationError
 from casty.base import _protocol as p
 from casty.replicated.store.ids import derive, fingerprint
 from casty.serialization.dataclass_codec import deep_copy
+from casty.serialization.decoding_cost import decoding_cost
 from casty.serialization.extensions import COLLECTIONS
-from casty.serialization.packing import decoding_cost, unpack_untrusted
+from casty.serialization.packing import unpack_untrusted
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 

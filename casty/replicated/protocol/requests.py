@@ -14,7 +14,8 @@ from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.network.scopes import Scope
 from casty.raft_host.calls.log_service import ERRORS, code_of
-from casty.serialization.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
+from casty.serialization.decoding_cost import decoding_cost
+from casty.serialization.packing import has_form, is_array, pack, unpack_untrusted
 
 REPLICAS_SERVICE: Final = "$replicas"
 """The service on each member that lists actor keys and handles administrative requests."""
