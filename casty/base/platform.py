@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -26,9 +25,6 @@ from casty.base.arguments import shown_value
 from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
 from casty.errors import ActorFailedError
-
-CHECKS = "casty_checks"
-"""Name of the `python -X` option that enables `Platform.checks_states`."""
 
 
 class FailureObserver(Protocol):
@@ -70,8 +66,6 @@ class Platform:
     """Whether `serve` may install a signal handler."""
     warns_of_key_leak = True
     """Whether a node warns about a Python that leaks dict keys. A simulation's log must not depend on that."""
-    checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
-    """Whether to check a replicated actor's state for shared objects after every message (ACTOR-95)."""
     failure_observer: FailureObserver | None = None
     """Receives background actor failures. Set only by `casty.testing`."""
     random: Random = SystemRandom()

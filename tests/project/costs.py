@@ -17,7 +17,6 @@ from pathlib import Path
 from statistics import median_low
 from types import FrameType
 from typing import Any, Final
-from unittest.mock import patch
 
 import casty
 from casty import Actor, ActorSystem, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
@@ -234,8 +233,7 @@ def _address() -> str:
 
 def measure() -> Costs:
     """Measure every operation with the current code."""
-    with patch.object(Process, "checks_states", new=False):  # Real nodes skip this check.
-        return run(_actors) | run(_cluster) | run(_client)
+    return run(_actors) | run(_cluster) | run(_client)
 
 
 def allowed() -> Costs:

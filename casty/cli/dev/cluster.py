@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypedDict
 
-from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 from casty.cli.dev import breakpoints
@@ -234,7 +233,7 @@ class LocalCluster:
 
     async def launch(self, node: LocalNode) -> None:
         """Start a node's process and wait until it is listening. Raise CommandError if startup fails."""
-        command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
+        command = [sys.executable, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.stop()  # a node that has crashed may have left descendants
         environment = {**breakpoints.environment(), GRACE_PERIOD: str(self._grace_period)}

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from casty.base.platform import Platform
 from casty.cli.arguments import parse
 from casty.cli.dev.cluster import check_size
 from casty.cli.node.application import load
@@ -36,8 +35,7 @@ class InProcessNode:
         settings = settings_from(parse(arguments), os.environ)
         assert settings.app is not None
         self._settings = replace(settings, seeds=(), transaction_timeout=0, log_format="text")
-        # Subprocess nodes get these two from options of their interpreter.
-        Platform.checks_states = True
+        # Subprocess nodes get unbuffered output from their environment.
         stdout: Any = sys.stdout
         if hasattr(stdout, "reconfigure"):  # an IDE may have replaced the stream
             stdout.reconfigure(line_buffering=True)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from enum import Enum
 from itertools import chain, islice
@@ -23,8 +22,6 @@ from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
 from casty.serialization.collision_advice import collision_advice
 from casty.serialization.extensions import ENCODERS
 from casty.serialization.field_types import check_of
-from casty.serialization.records import is_named_tuple, is_record, record_fields
-from casty.serialization.round_trip import PLAIN
 
 _MAPPINGS: Final[tuple[type, ...]] = (dict, Counter, defaultdict, Table)
 _FAMILIES: Final[tuple[tuple[type, ...], ...]] = (_MAPPINGS, (list, tuple, deque), (set, frozenset))
@@ -127,38 +124,3 @@ def _kind_of(cls: type) -> str:
     if cls in _BUILT_IN or issubclass(cls, Enum):
         return cls.__name__
     return "object"
-
-
-def shared_object(attributes: Mapping[str, object]) -> str | None:
-    """Describe a mutable object that the state references twice, or return None if there is none."""
-    paths: dict[int, str] = {}
-    waiting = deque[tuple[str, object]]((f"self.{name}", value) for name, value in attributes.items())
-    while waiting:
-        path, value = waiting.popleft()
-        parts = _parts_of(value)
-        if parts is None:
-            continue
-        if _is_mutable(type(value)) and paths.setdefault(id(value), path) is not path:
-            return f"{paths[id(value)]} and {path} are the same {type(value).__qualname__}"
-        waiting.extend((path + step, part) for step, part in parts)
-    return None
-
-
-def _parts_of(value: Any) -> Iterable[tuple[str, object]] | None:
-    cls = type(cast("object", value))
-    if cls in _MAPPINGS:
-        items = state_of(value).touched.values() if cls is Table else value.items()
-        return ((f"[{shown(key)}]", item) for key, item in items if type(item) not in PLAIN)
-    if cls in _COLLECTIONS:
-        return ((f"[{at}]", item) for at, item in enumerate(value) if type(item) not in PLAIN)
-    if cls not in _BUILT_IN and is_record(cls) and not issubclass(cls, Enum):
-        return ((f".{field.name}", getattr(value, field.name, None)) for field in record_fields(cls))
-    return None
-
-
-def _is_mutable(cls: Any) -> bool:
-    if cls in _COLLECTIONS or is_named_tuple(cls):
-        return not issubclass(cls, tuple | frozenset)
-    if hasattr(cls, "__dataclass_params__"):
-        return not cls.__dataclass_params__.frozen
-    return not cls.model_config.get("frozen")

@@ -9,7 +9,7 @@ from casty.base.exceptions import text_of
 from casty.errors import SerializationError
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.execution.actor_class import ActorClass, Values
-from casty.replicated.execution.attribute_types import shared_object
+from casty.replicated.execution.sharing import SharedObjects, SharingError
 from casty.replicated.store.keys import ANY_TYPE, NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
 from casty.serialization.dataclass_codec import listed
 from casty.serialization.migration import StoredValues
@@ -35,15 +35,19 @@ class MigratedState(NamedTuple):
 
 
 class Migration:
-    """Migrates one actor's stored record, given the record's attribute names and type metadata."""
+    """Migrates one actor's stored record, given the record's attribute names and type metadata.
 
-    __slots__ = ("_class", "_may_be_from_0_3", "_metadata", "_stored")
+    `shared` receives the record's shared objects while its attributes are read.
+    """
+
+    __slots__ = ("_class", "_may_be_from_0_3", "_metadata", "_shared", "_stored")
 
     def __init__(
         self,
         actor_class: ActorClass,
         stored: Collection[str],
         metadata: Mapping[str, TypeMetadata],
+        shared: SharedObjects,
         *,
         may_be_from_0_3: bool,
     ) -> None:
@@ -51,6 +55,7 @@ class Migration:
         self._class = actor_class
         self._stored = stored
         self._metadata = metadata
+        self._shared = shared
 
     def run(self, read: Callable[[str], object]) -> MigratedState:
         """Convert the stored attributes to the class's names and types. `read` decodes one attribute.
@@ -92,10 +97,25 @@ class Migration:
         """Convert mismatched collections in place, and return the remaining type mismatches."""
         for name in list(mismatches):
             converted = self._class.types[name].convert(values[name])
-            if converted is not None:
+            if converted is None:
+                continue
+            if self._would_split(values, name, converted):
+                mismatches[name] += ", and converting it would split an object that the state holds twice"
+            else:
                 values[name] = converted
                 del mismatches[name]
         return mismatches
+
+    def _would_split(self, values: Values, name: str, converted: object) -> bool:
+        """Return whether replacing an attribute by `converted` would make two objects of a shared one."""
+        if any(each is values[name] for each in self._shared.values()):
+            return True
+        if self._shared and converted.__class__ is Table:
+            try:
+                self._class.check_sharing(values | {name: converted})
+            except SharingError:
+                return True
+        return False
 
     def _with_initial(self, values: Values, new: Collection[str]) -> Values:
         """Fill in new attributes with their initial values.
@@ -105,6 +125,9 @@ class Migration:
         if differing := self._class.varying_defaults(new):
             why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
             raise self._error(why)
+        if not self._class.are_independent(new):
+            why = f"the initial value of {listed(sorted(new))} shares an object with a stored attribute"
+            raise self._error(f"{why}, so set it in {_MIGRATE}")
         return self._class.initial(overrides=values)
 
     def _migrated(
@@ -151,9 +174,10 @@ class Migration:
         self._reject_mismatches(migrated, mismatches)
         # Check now that the result can be saved. A later failure would be blamed on the message.
         if not (may_repeat and migrated.keys() <= values.keys()):
-            if shared := shared_object(migrated):
-                raise self._error(f"after `migrate`, {shared}")
-            self._class.snapshot(migrated)
+            try:
+                self._class.check_sharing(migrated)
+            except SharingError as error:
+                raise self._error(f"after `migrate`, {error}") from None
         return migrated
 
     def _call_migrate(self, given: StoredValues) -> Values:

@@ -86,7 +86,6 @@ class Process(Platform):
     has_watchdog = False
     has_signals = False
     warns_of_key_leak = False
-    checks_states = True
 
     def __init__(self, host: Host) -> None:
         self.host = host

@@ -90,7 +90,7 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
     for migrate, why in (
         (dict.popitem, "returned tuple"),
-        (lambda stored: rename(stored) | {"c": stored["notes"]}, "self.notes and self.c are the same list"),
+        (lambda stored: rename(stored) | {"c": Table({1: stored["notes"]})}, "hold the same list"),
         (None, "looks like a rename. If only the name changed"),
     ):
         await world.deploy(program(version(migrate, b=Table(), notes=[])))
@@ -358,14 +358,6 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
     assert await world.ask("it", NOTES) == ["rung"]
 
 
-async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
-    """[ACTOR-95] An immutable object may be shared."""
-    await world.start()
-    await world.ask("it", do(lambda self, ctx: self.notes.extend([(1, TOUCH)] * 2)))
-    with pytest.raises(ActorFailedError, match=r"self\.notes and self\.rows\['a'\]\[0\] are the same list"):
-        await world.ask("it", do(lambda self, ctx: self.rows.update(a=(self.notes,))))
-
-
 async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
     """[ACTOR-62], [ACTOR-83], REPLICA-11, CHANGES-2: A change feed's query is routed the same way, and
     leadership does not move.
@@ -418,7 +410,8 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
         ({"LIMITS": [1], "_It__RATES": [1], "sizes": (1,), "votes": {"yes": 0}}, "It.votes .* in capitals"),
         ({"_rows": ([0], [0])}, "It._rows is a class attribute"),
         ({"__init__": lambda self: setattr(self, "context", 1)}, "sets `context`"),
-        ({"__init__": version(a=[[0]] * 2).__init__}, r"self.a\[0\] and self.a\[1\] are the same list"),
+        ({"__init__": version(a=Table(enumerate([[0]] * 2))).__init__}, "a row of self.a hold the same list"),
+        ({"__init__": version(**dict.fromkeys("ab", Table())).__init__}, "hold the same Table"),
         ({"migrate": rename}, "must be a static method"),
         ({"receive": rename}, "needs `async def receive"),
         ({"__init__": version(a=bytearray()).__init__}, "attribute 'a' of It cannot be saved"),
