@@ -151,7 +151,7 @@ async def test_the_asker_gets_an_error_for_a_value_that_cannot_be_decoded() -> N
         for number, (value, code) in enumerate(wrong):
             assert (await peer.ask("echo", value, number))["code"] == code, value
             peer.say(p.ACTOR_MSG, "echo", value)
-        more = dataclass(point, {"x": 1, "unknown?": msgpack.packb(2)})
+        more = dataclass(point, {"x": 1, "y": 0, "unknown?": msgpack.packb(2)})
         assert (await peer.ask("echo", more, 50))["value"] == msgpack.ExtType(
             1, msgpack.packb([point, {"x": 1, "y": 0}])
         )

@@ -184,6 +184,12 @@ INVALID = Group(
     "Values that a node refuses if it announces tables",
     (
         undecodable("UNKNOWN-FIELD", dataclass("Add", amount=2, unit="l"), "It is not optional", "VALUE-3"),
+        undecodable(
+            "OPTIONAL-RENAMED",
+            extension(1, ["shop.orders:Add", mapping(("quantity?", packed(12)))]),
+            "The field may have been renamed, and have had another default",
+            "VALUE-3",
+        ),
         invalid(
             "BAD-VALUE-REPLY-RENAMED",
             frame(6, "", fields(id=1, value=dataclass("Add", quantity=12))),
