@@ -77,6 +77,7 @@ def _cost_of_part(data: bytes, part: _Part, limit: int, parts: list[_Part]) -> i
     at, end, surcharge, records = part
     is_body = at > 0
     is_padding_next = is_body and data[at - 1] == p.EXT_TABLE
+    are_fields_next = is_body and data[at - 1] == p.EXT_DATACLASS
     sizes = SIZES
     scalar_cost = 1 + surcharge
     cost = 0
@@ -104,6 +105,7 @@ def _cost_of_part(data: bytes, part: _Part, limit: int, parts: list[_Part]) -> i
             is_map = byte < 0x90 or byte >= 0xDE
             if is_map:
                 left *= 2
+                are_fields_next = False
             cost += surcharge + (_MAP_COST if is_map else _ARRAY_COST)
         elif width := BLOB_WIDTHS.get(byte, 0):
             size = int.from_bytes(data[at + 1 : at + 1 + width])
@@ -118,6 +120,8 @@ def _cost_of_part(data: bytes, part: _Part, limit: int, parts: list[_Part]) -> i
             start = at + 2 + width
             at = start + (int.from_bytes(data[at + 1 : start - 1]) if width else FIXEXT_LENGTHS[byte])
             if at <= end:
+                if is_padding_next or are_fields_next:  # the value may hide padding or optional fields
+                    cost += (at - start) * (_EXTENSION_COST + surcharge)
                 own_surcharge = surcharge + (_KEY_SURCHARGE if is_map and left & 1 else 0)
                 cost += _cost_of_extension(data[start - 1], (start, at, own_surcharge, records), parts)
     return cost
