@@ -192,7 +192,8 @@ class ColumnWriter:
         self, kind: str, body_of: Callable[[Any], object], items: list[Any], depth: int, records: int
     ) -> Column | None:
         # Only a Decimal can be large, and its size in memory shows that before it is converted.
-        self._encoder.spend(sum(map(items[0].__class__.__sizeof__, items)) // 32)
+        cls = items[0].__class__
+        self._encoder.spend(len(items) + sum(map(cls.__sizeof__, items)) - len(items) * cls.__basicsize__)
         self._padding += padding_for(len(items))
         return [kind, list(map(body_of, items))]
 

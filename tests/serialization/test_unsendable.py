@@ -41,7 +41,13 @@ class Half:
 
 
 class Held(enum.Enum):
-    BAD = object()
+    NAMED = object()
+
+    @classmethod
+    def _missing_(cls, value: object) -> Held:
+        member = object.__new__(cls)
+        member._value_ = value
+        return member
 
 
 @dataclass
@@ -118,7 +124,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         ([Box], "list[0]: cannot send a value of type type: the value is a class; send an instance of it"),
         ({(1, range(3)): 2}, "dict[key tuple][1]: cannot send a value of type range"),
         ({5: [len]}, "dict[5][0]: cannot send a value of type builtin_function_or_method"),
-        ([Held.BAD], "list[0].value: cannot send a value of type object"),
+        ([Held(object())], "list[0].value: cannot send a value of type object"),
         ({object()}, "set[0]: cannot send a value of type object"),
         (Box(len), "Box.content: cannot send a value of type builtin_function_or_method"),
         (ValueError("x"), "cannot send a value of type ValueError"),
@@ -235,6 +241,18 @@ def test_date_does_not_count_as_a_nesting_level() -> None:
         value = (value,)
     assert round_trip(value) == value
     assert "256" in encoding_error([value])
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda value: [*range(6), value], lambda value: {**dict.fromkeys("abcdef"), "next": value}]
+)
+def test_wide_containers_nest_to_the_limit(wrap: Callable[[object], object]) -> None:
+    """[PAYLOAD-6] Python's recursion limit is not reached first."""
+    value: object = 0
+    for _ in range(256):
+        value = wrap(value)
+    assert round_trip(value) == value
+    assert "nested deeper than 256 levels" in encoding_error(wrap(value))
 
 
 def test_a_codec_can_be_entered_while_it_works() -> None:
