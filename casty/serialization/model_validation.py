@@ -24,8 +24,8 @@ from casty.serialization.model_values import copy_for_validators
 from casty.serialization.record_codecs import PydanticCodec
 from casty.serialization.records import is_model
 
-type Convert = Callable[[Any, list[object]], object]
-"""Returns pydantic's input for a field's value. Each model that it turns into a dict is added to the list."""
+type Convert = Callable[[Any, set[int]], object]
+"""Returns pydantic's input for a field's value. The set gains the id of each model that becomes a dict."""
 
 _CONTAINERS: Final[frozenset[object]] = frozenset({list, dict, tuple, set, frozenset})
 _UNIONS: Final = (typing.Union, UnionType)
@@ -56,9 +56,9 @@ class ModelValidator:
             shortcut = self._shortcuts[cls]
             if not outermost or shortcut.codec.is_restricted:
                 continue
-            inner: list[object] = []
+            inner: set[int] = set()
             if shortcut.accepts(outermost, inner, is_limited=self._is_limited):
-                validated.update(map(id, inner))
+                validated |= inner
                 continue
             for model in outermost:
                 self._validate_one(shortcut.codec, model)
@@ -82,14 +82,15 @@ class _Shortcut:
         self.codec = codec
         self._others = others
 
-    def accepts(self, models: list[object], inner: list[object], *, is_limited: bool) -> bool:
-        """Return True only if the models are valid. `inner` then holds those that were validated with them."""
+    def accepts(self, models: list[object], inner: set[int], *, is_limited: bool) -> bool:
+        """Return True only if the models are valid. `inner` then has the ids of the models inside them."""
         try:
             converters = self._converters
             if converters is None:
                 return False
+            # A model may lie inside an earlier one of its own class, as in a tree.
             rows = (
-                [self._input_of(each, inner) for each in models]
+                [self._input_of(each, inner) for each in models if id(each) not in inner]
                 if converters
                 else [*map(dict, map(vars, models))]
             )
@@ -102,7 +103,7 @@ class _Shortcut:
             return False
         return True
 
-    def _input_of(self, model: object, inner: list[object]) -> dict[str, object]:
+    def _input_of(self, model: object, inner: set[int]) -> dict[str, object]:
         converters = self._converters
         if converters is None:
             raise _NoShortcutError
@@ -157,10 +158,10 @@ class _Shortcut:
         return lambda value, inner: None if value is None else convert(value, inner)
 
     def _model_converter(self, cls: type) -> Convert:
-        def convert(model: object, inner: list[object]) -> object:
+        def convert(model: object, inner: set[int]) -> object:
             if type(model) is not cls:  # a subclass has its own validators, and a dict would pass for a model
                 raise _NoShortcutError
-            inner.append(model)
+            inner.add(id(model))
             return self._others[cls]._input_of(model, inner)
 
         return convert

@@ -1,0 +1,182 @@
+"""A value arrives equal to what was sent, or someone gets an error. This holds alone and in a table."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, make_dataclass
+from enum import Enum
+from io import BytesIO
+
+import pytest
+from pydantic import BaseModel, field_validator, model_validator
+
+from casty import SerializationError
+from casty.serialization.registry import TypeRegistry
+from casty.serialization.value_codec import CodecMode, ValueCodec
+
+every_mode = pytest.mark.parametrize("mode", CodecMode)
+alone_and_in_a_table = pytest.mark.parametrize("count", [1, 6])
+
+
+def codec_with(cls, mode=CodecMode.MESSAGE):
+    types = TypeRegistry()
+    types.register(cls, "shop:Thing")
+    return ValueCodec(types, mode)
+
+
+@every_mode
+@alone_and_in_a_table
+def test_enum_members_go_by_name(mode, count):
+    """[VALUE-10] Inserting a member changes no other, an alias renames one, and an unknown name is an error."""
+    old = Enum("Stage", ["CANARY", "PROD"])
+    data = codec_with(old, mode).encode([old.CANARY] * count)
+    inserted = Enum("Stage", ["TEST", "CANARY", "PROD"])
+    assert codec_with(inserted, mode).decode(data) == [inserted.CANARY] * count
+    aliased = Enum("Stage", {"EARLY": 5, "CANARY": 5})
+    assert codec_with(aliased, mode).decode(data) == [aliased.EARLY] * count
+    with pytest.raises(SerializationError, match="no member 'CANARY'"):
+        codec_with(Enum("Stage", ["EARLY", "PROD"]), mode).decode(data)
+
+
+@dataclass
+class Order:
+    count: int
+
+
+@dataclass
+class Doubled(Order):
+    def __post_init__(self):
+        self.double = 2 * self.count
+
+
+@every_mode
+@alone_and_in_a_table
+def test_public_attribute_is_refused_unless_the_receiver_recomputes_it(mode, count):
+    for cls in (Order, Doubled):
+        codec = codec_with(cls, mode)
+        orders = [cls(4) for _ in range(count)]
+        assert vars(codec.decode(codec.encode(orders))[-1]) == vars(orders[-1])
+        orders[-1].double = 30
+        with pytest.raises(SerializationError, match=rf"list\[{count - 1}\]: .*'double' .* would be lost"):
+            codec.encode(orders)
+
+
+@pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.REPLY, CodecMode.COMMAND])
+@alone_and_in_a_table
+def test_private_cache_stays_behind(mode, count):
+    order = Order(4)
+    order._cache = object()
+    codec = codec_with(Order, mode)
+    assert vars(codec.decode(codec.encode([order] * count))[0]) == {"count": 4}
+
+
+@alone_and_in_a_table
+def test_renamed_field_is_refused_in_messages_and_replies(count):
+    """[VALUE-3] The new field's default would replace the value."""
+    data = codec_with(Order).encode([Order(12)] * count)
+    codec = codec_with(make_dataclass("Order", [("quantity", int, 1)]))
+    for decode in (codec.decode, codec.decode_limited, codec.decode_reply):
+        with pytest.raises(SerializationError, match="renamed"):
+            decode(data)
+
+
+@alone_and_in_a_table
+def test_unknown_field_is_refused_in_a_message_unless_it_has_its_default(count):
+    """[VALUE-3] A reply may have any unknown field."""
+    new = make_dataclass(
+        "Order", ["count", ("dry_run", bool, False), ("tags", list, field(default_factory=list))]
+    )
+    codec = codec_with(Order)
+    assert codec.decode(codec_with(new).encode([new(1)] * count)) == [Order(1)] * count
+    data = codec_with(new).encode([*[new(1)] * (count - 1), new(1, dry_run=True)])
+    assert codec.decode_reply(data) == [Order(1)] * count
+    with pytest.raises(SerializationError, match="no field 'dry_run'"):
+        codec.decode(data)
+
+
+VALIDATED = []
+
+
+class Leaf(BaseModel):
+    name: str
+    notes: list[str] = []
+
+    @field_validator("name")
+    @classmethod
+    def record_and_change(cls, name):
+        VALIDATED.append(name)
+        if name == "invalid":
+            raise ValueError("the name is invalid")
+        return name.upper()
+
+    @model_validator(mode="after")
+    def change_in_place(self):
+        self.notes.append("validated")
+        return self
+
+
+class Tree(Leaf):
+    branches: list[Tree] = []
+    leaf: Leaf | None = None
+
+
+def new_tree(name, levels):
+    branches = [new_tree(f"{name}.{at}", levels - 1) for at in range(2)] if levels else []
+    leaf = Leaf.model_construct(name=f"{name} leaf", notes=[]) if levels == 1 else None
+    return Tree.model_construct(name=name, notes=["sent"], branches=branches, leaf=leaf)
+
+
+@alone_and_in_a_table
+@pytest.mark.parametrize("levels", [0, 1, 3])
+@pytest.mark.parametrize("beside", [None, {1: "a key that makes the decoder start over"}])
+def test_each_validator_runs_once_on_arrival_and_changes_nothing(count, levels, beside):
+    codec = ValueCodec(TypeRegistry())
+    value = [[new_tree(f"tree {at}", levels) for at in range(count)], beside]
+    sent = repr(value)
+    VALIDATED.clear()
+    data = codec.encode(value)
+    assert VALIDATED == []
+    assert repr(codec.decode(data)) == repr(value) == sent
+    assert len(VALIDATED) == len(set(VALIDATED)) == sent.count("name=")
+
+
+@alone_and_in_a_table
+def test_refused_model_does_not_affect_the_next_value(count):
+    codec = ValueCodec(TypeRegistry())
+    trees = [new_tree("tree", 2) for _ in range(count)]
+    trees[-1].branches[1].leaf.name = "invalid"
+    data = codec.encode([trees, 0])
+    for invalid, text in ((data, "the name is invalid"), (data[:-1] + b"\xd4\x7f\0", "extension code")):
+        with pytest.raises(SerializationError, match=text):
+            codec.decode(invalid)
+        assert codec.decode(b"\x01") == 1
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [b"", b"\0\0", b"\x91" * 300 + b"\0", b"\xd6\xff\0\0\0\1"],
+    ids=["truncated", "trailing byte", "too deep", "timestamp"],
+)
+def test_no_validator_runs_for_a_value_with_a_malformed_ending(ending):
+    codec = ValueCodec(TypeRegistry())
+    data = codec.encode([[new_tree("tree", 0)] * 100, 0])
+    VALIDATED.clear()
+    with pytest.raises(SerializationError):
+        codec.decode(data[:-1] + ending)
+    assert VALIDATED == []
+
+
+@alone_and_in_a_table
+def test_decode_function_runs_once_for_each_value(count):
+    decoded = []
+
+    def open_stream(content):
+        decoded.append(content)
+        return BytesIO(content)
+
+    types = TypeRegistry()
+    types.register(BytesIO, "stream", encode=BytesIO.getvalue, decode=open_stream)
+    codec = ValueCodec(types)
+    data = codec.encode([BytesIO(b"report")] * count)
+    decoded.clear()
+    codec.decode_limited(data)
+    assert decoded == [b"report"] * count
