@@ -106,6 +106,10 @@ class _Rewriter(ExtensionBuilder):
             elif self._unmarks:
                 self._has_changed = True
                 rewritten[key.removesuffix(OPTIONAL)] = self._read(value)
-            else:
-                rewritten[key] = pack(self._read(value)) if self._may_change(value) else value
+            elif not self._may_change(value):
+                rewritten[key] = value
+            elif len(data := pack(content := self._read(value))) <= p.OPTIONAL_BYTES_MAX:
+                rewritten[key] = data
+            else:  # only as a table was the default short enough to be marked
+                rewritten[key.removesuffix(OPTIONAL)] = content
         return rewritten
