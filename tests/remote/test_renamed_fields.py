@@ -1,4 +1,4 @@
-"""A message whose field was renamed without `stored_as` arrives with the default, and causes a warning."""
+"""A message is refused if its receiver would lose the value of a renamed or unknown field."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import casty
 from tests.cluster.actors import Echo
 from tests.cluster.harness import pair
 
@@ -38,18 +39,28 @@ class Emptied:
     pass
 
 
-@pytest.mark.parametrize(("new", "warnings"), [(Renamed, 1), (Migrated, 0), (Extended, 0), (Emptied, 0)])
-async def test_only_a_renamed_field_causes_a_warning_and_only_one(
-    new: type, warnings: int, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("new", "dry", "refusal"),
+    [
+        (Renamed, True, "renamed.*stored_as"),
+        (Migrated, True, None),
+        (Extended, True, None),
+        (Emptied, True, "no field 'dry'"),
+        (Emptied, False, None),
+    ],
+)
+async def test_message_is_refused_only_if_a_value_would_be_lost(
+    new: type, dry: bool, refusal: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """VALUE-3"""
+    """[VALUE-3] The caller of an ask gets the error. For a one-way message, the receiver logs it."""
     async with pair() as (sender, receiver):
         sender.register_type(Purge, "shop:Purge")
         receiver.register_type(new, "shop:Purge")
         await receiver.spawn(Echo, name="echo")
         echo = await sender.lookup("echo")
-        for _ in range(2):
-            await echo.send(Purge(dry=True))
+        await echo.send(Purge(dry))
         await echo.ask(None)
-    assert caplog.text.count("unknown field 'dry', which is dropped, and without 'dry_run'") == warnings
-    assert caplog.text.count("stored_as") == warnings
+        assert ("was dropped" in caplog.text) == bool(refusal)
+        if refusal:
+            with pytest.raises(casty.CastyError, match=refusal):
+                await echo.ask(Purge(dry))

@@ -58,7 +58,7 @@ class Settings:
     password: str = field(default_factory=spy("default_factory"))
 
 class Account(pydantic.BaseModel, frozen=True):
-    token: str = pydantic.Field(default_factory=lambda: ran.append("default_factory"))
+    token: str = pydantic.Field(default_factory=lambda: ran.append("default_factory") or "")
 
 class Team(pydantic.BaseModel, extra="allow"):
     owner: Account

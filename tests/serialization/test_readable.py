@@ -149,6 +149,18 @@ class Odd(enum.Enum):
     PAIR = (1, 2)
 
 
+class Once(enum.Enum):
+    NAMED = 1
+
+    @classmethod
+    def unnamed(cls) -> Once:
+        """Return a member that can be found neither by name nor by value."""
+        member = object.__new__(cls)
+        member._name_ = "UNNAMED"
+        member._value_ = 2
+        return member
+
+
 def changed[T](value: T, **fields: object) -> T:
     """Set fields on `value`, bypassing its constructor's validation, and return it."""
     for name, content in fields.items():
@@ -191,8 +203,7 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
     "a field that grows": (Growing(1), "would change in transit"),
     "what is not kept": (Rated(1.0, 0.25), "would change in transit"),
     "a metaclass": (changed(Tagged(1), a=1), "would change in transit"),
-    "a member that is NaN": (Odd.NAN, "nan is not a valid Odd"),
-    "a member that is decimal NaN": (Odd.DECIMAL, "is not a valid Odd"),
+    "a member without a name": (Once.unnamed(), "2 is not a valid Once"),
     "extension 3": (msgpack.ExtType(3, b"\x90"), "cannot send a value of type msgpack.ext.ExtType"),
     "extension 42": (msgpack.ExtType(42, b""), "cannot send a value of type msgpack.ext.ExtType"),
     "a view of integers": (memoryview(array("I", [1])), "cannot send a memoryview with item format 'I'"),
@@ -256,6 +267,7 @@ READABLE: list[Any] = [
     Positive(1),
     Thing(1),
     {Clumsy(number) for number in range(60)},
+    [Odd.NAN, Odd.DECIMAL],
     [Odd.LIST, Odd.ONE, Odd.ALSO_ONE, Odd.WORD, {Odd.PAIR: 1}],
     memoryview(b"ab"),
     [bytearray(b"ab"), {memoryview(b"k"): 1}],
@@ -293,12 +305,12 @@ def test_obviously_readable_values_skip_trial_decoding(monkeypatch: pytest.Monke
     evident: list[Any] = [
         [Plain(a=1, b=Plain(a=2), c=[1, 2])],
         {"a": {1: 2.5, None: (), b"": [{}]}},
-        (Odd.WORD, Odd.ONE, {1, "a", 2.5}, frozenset({None}), {(1, dt.date(2024, 1, 1)): 3}),
+        (Odd.WORD, Odd.PAIR, {1, "a", 2.5}, frozenset({None}), {(1, dt.date(2024, 1, 1)): 3}),
         [dt.datetime(2024, 1, 1, tzinfo=BERLIN), Decimal(1), UUID(int=1), 1j, 2**70, Ref("n1", "a")],
     ]
     for value in evident:
         assert codec.decode(codec.encode(value)) == value
-    others: list[Any] = [{(1, Key(2)): 3}, {Odd.WORD}, Odd.PAIR, Positive(1)]
+    others: list[Any] = [{(1, Key(2)): 3}, {Odd.WORD}, Once.unnamed(), Positive(1)]
     for value in others:
         with pytest.raises(SerializationError, match="it was tried"):
             codec.encode(value)
@@ -529,10 +541,13 @@ def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> 
         command_codec().decode(record("Versioned", b=1))
 
 
-def test_messages_tolerate_unknown_and_missing_fields() -> None:
-    """[VALUE-3] Decoding a message ignores unknown fields and computes defaults for missing ones."""
+def test_replies_tolerate_unknown_fields_and_messages_missing_ones() -> None:
+    """[VALUE-3] Decoding a reply ignores unknown fields, and missing fields get their defaults."""
     codec = value_codec(TypeRegistry(("tests",)))
-    assert codec.decode(record("Versioned", a=1, new=2)) == Versioned(1)
+    extended = record("Versioned", a=1, b=2, c=[], new=2)
+    assert codec.decode_reply(extended) == Versioned(1)
+    with pytest.raises(SerializationError, match="no field 'new'"):
+        codec.decode(extended)
     assert codec.decode(record("Stamped", a=1)) == Stamped(1, 1.0)
 
 

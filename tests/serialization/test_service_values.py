@@ -45,6 +45,17 @@ def codec(request: pytest.FixtureRequest) -> ValueCodec:
     return ValueCodec(TypeRegistry(), MODES[request.param])
 
 
+def assert_refused(model: object, text: str, path: str = "") -> None:
+    """Check that the caller refuses a model in a command, and the receiver in a message or a reply."""
+    with pytest.raises(SerializationError, match=f"(?s){path}.*{text}"):
+        ValueCodec(TypeRegistry(), CodecMode.COMMAND).encode(model)
+    messages = ValueCodec(TypeRegistry())
+    data = messages.encode(model)
+    for decode in (messages.decode, messages.decode_reply, messages.decode_limited):
+        with pytest.raises(SerializationError, match=f"(?s){text}"):
+            decode(data)
+
+
 def test_another_tzinfo_arrives_as_its_offset(codec: ValueCodec) -> None:
     sent = TypeAdapter(datetime).validate_python("2026-03-01T12:00:00+05:30")
     expected = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=5, minutes=30)))
@@ -171,7 +182,7 @@ def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, An
 
 @pytest.mark.parametrize("mode", MODES)
 def test_record_decodes_when_sender_and_receiver_define_it_with_different_libraries(mode: str) -> None:
-    default = Point(0).y if mode == "stored" else 3  # In stored state, another default looks like a rename.
+    default = 3 if mode == "command" else Point(0).y  # Elsewhere, another default looks like a rename.
     model = create_model("Model", x=(float, ...), z=(int, default))
     kinds: list[Any] = [Point, model, make_dataclass("Plain", ["x"])]
     for sender in kinds:
@@ -317,16 +328,12 @@ def test_a_validator_changes_neither_the_sent_nor_the_received_model(codec: Valu
     assert vars(sent) == vars(arrived) == {"metadata": [1, 0]}
 
 
-@pytest.mark.parametrize("mode", ["message", "command"])
 @pytest.mark.parametrize(("count", "text"), [(0, "greater than"), ("5", "the wrong type")])
-def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: Any, text: str) -> None:
-    """[VALUE-8] Pydantic does not validate assignments, so the sender must."""
+def test_a_model_that_has_become_invalid_is_refused(count: Any, text: str) -> None:
+    """[VALUE-8] Pydantic does not validate assignments, so a command's caller and a message's receiver must."""
     cart = Cart(lines=[Line(count=1)])
     cart.lines[0].count = count
-    with pytest.raises(
-        SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode the serialized value.*{text}"
-    ):
-        ValueCodec(TypeRegistry(), MODES[mode]).encode(cart)
+    assert_refused(cart, f"Line .*{text}", path=r"Cart.lines\[0\]: ")
 
 
 class Open(BaseModel, extra="allow"):
@@ -357,8 +364,7 @@ def test_typed_dict_may_have_its_keys_in_any_order(codec: ValueCodec) -> None:
 
 @pytest.mark.parametrize("fields", [{"turns": [{"tokens": "3", "role": "user"}]}, {"votes": {"1": 2, 1: 3}}])
 def test_dict_whose_keys_or_values_would_be_coerced_is_refused(fields: dict[str, Any]) -> None:
-    with pytest.raises(SerializationError, match="wrong type"):
-        ValueCodec(TypeRegistry()).encode(Chat.model_construct(**fields))
+    assert_refused(Chat.model_construct(**fields), "wrong type")
 
 
 class Pair(NamedTuple):
@@ -400,15 +406,14 @@ class Containers(BaseModel):
 def test_a_container_whose_items_would_be_coerced_is_refused_unless_it_is_stored(
     fields: dict[str, Any],
 ) -> None:
-    """Both ends refuse the message. A value that an earlier version has accepted must stay readable."""
+    """A value that an earlier version has accepted must stay readable."""
     model = Containers.model_construct(**fields)
     types = TypeRegistry()
     types.register(Containers)
     stored = ValueCodec(types, CodecMode.STATE)
     messages = ValueCodec(types)
     assert stored.decode(stored.encode(model)) == model
-    with pytest.raises(SerializationError, match="wrong type"):
-        messages.encode(model)
+    assert_refused(model, "wrong type")
     name = next(iter(fields))
     body = [types.codec_for(Containers).name, {name: msgpack.unpackb(messages.encode(fields[name]))}]
     with pytest.raises(SerializationError, match="wrong type"):
