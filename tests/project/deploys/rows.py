@@ -294,8 +294,7 @@ ROWS: Final = {
         undo=(migrating(migrating(KEYED, "Customer", NEW_KEYS), "Key", 'stored.pop("shop", None)'),),
     ),
     "put one mutable object in two attributes": Row(
-        attribute(HISTORY, "history", "{}", "self.history = self.jobs"),
-        remedy=(method(HISTORY, "Order", "history = property(lambda self: self.jobs)"),),
+        attribute(HISTORY, "history", "{}", "self.history = self.jobs")
     ),
     "add a field with a default to a stored dataclass": Row(
         RECEIPT.after("name: str", "cents: int = 0").edit("Receipt(cart.customer", "Receipt(cart.customer, 1"),

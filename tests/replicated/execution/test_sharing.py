@@ -1,12 +1,14 @@
 """An object that a replicated actor's state holds twice stays one object, or the message is refused."""
 
+import asyncio
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
 import pytest
 
-from casty import ActorFailedError, Table
+from casty import ActorFailedError, ApplicationError, Table
 from tests.replicated.inside import stored
 from tests.replicated.scripts import Scripted, do, read
 
@@ -184,6 +186,44 @@ async def test_migrate_keeps_and_creates_shared_objects(world):
     await world.ask("it", do(lambda self, ctx: self.open.items.append("tea")))
     await world.ask("it", do(lambda self, ctx: self.items.append("milk")))
     assert await world.ask("it", ANNS_ITEMS) == ["tea", "milk"]
+
+
+async def test_migrating_all_actors_keeps_shared_objects(world):
+    """[ACTOR-41] This is the request that `casty actors migrate` sends."""
+
+    def migrate(old):
+        return {"carts": old["carts"], "current": old["open"]}
+
+    await world.start(program(carts={}, open=None))
+    await world.ask("it", do(lambda self, ctx: setattr(self, "open", self.carts.setdefault("ann", Cart()))))
+    await world.deploy(program(migrate, carts={}, current=None))
+    await asyncio.sleep(10)  # the members first learn that they all run one version
+    assert "refusal" not in await world.operate("migrate", name="it", begin=True)
+    await asyncio.sleep(10)
+    progress = await world.operate("migrate", name="it", begin=False)
+    assert (progress["done"], progress["skipped"]) == (1, 0), progress
+    await world.deploy(program(carts={}, current=None))
+    await world.ask("it", ADD_TEA)
+    assert await world.ask("it", ANNS_ITEMS) == ["tea"]
+
+
+async def test_a_failed_ask_undoes_its_change_to_a_shared_object(world):
+    """[ACTOR-41] The changes of the transaction's other asks remain."""
+
+    def add_and_reject(self, ctx):
+        self.current.items.append("milk")
+        raise ApplicationError("sold out")
+
+    async def shop(self, ctx):
+        await ctx.ref("it/1").ask(do(open_cart))
+        await ctx.ref("it/1").ask(ADD_TEA)
+        with suppress(ApplicationError):
+            await ctx.ref("it/1").ask(do(add_and_reject))
+        await ctx.ref("it/1").ask(ADD_TEA)
+
+    await world.start(SHOP)
+    await world.ask("it/2", do(shop))
+    assert await world.ask("it/1", ANNS_ITEMS) == ["tea", "tea"]
 
 
 async def test_an_attribute_that_a_version_lacks_shares_its_object_again_afterwards(world):
