@@ -211,7 +211,7 @@ class ColumnWriter:
         encoder = self._encoder
         if records == RECORD_DEPTH_MAX:
             return None
-        if may_have_other_attributes(codec) and not codec.names.issuperset(_joined(map(vars, items))):
+        if may_have_other_attributes(codec) and not set[str]().union(*map(vars, items)) <= codec.names:
             return None
         parts = codec.columns_of(items)
         if parts is None:
@@ -251,6 +251,8 @@ class ColumnWriter:
                 flags = [flag and next(is_same) for flag in flags]
         if data is None or len(data) > p.OPTIONAL_BYTES_MAX or not any(flags):
             return [field.stored_name, self._column(values, depth, records)]
+        if field.has_empty_default:
+            self._encoder.mutables.extend(compress(values, flags))
         self._padding += sum(flags) * len(data)
         others = list(compress(values, map(not_, flags)))
         return [field.stored_name, self._column(others, depth, records), data, flags]

@@ -7,18 +7,26 @@ for tables.
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
-from casty.base._protocol import OPTIONAL_BYTES_MAX
+from casty.base._protocol import EXT_SET, EXT_TUPLE, OPTIONAL_BYTES_MAX
 from casty.serialization.dataclass_codec import ABSENT, DataclassCodec
 from casty.serialization.field_types import Check, field_checks
-from casty.serialization.packing import pack
+from casty.serialization.packing import extension, pack
 from casty.serialization.record_codecs import ConvertedCodec
 from casty.serialization.records import is_model, is_named_tuple
 
 _ONE_ENCODING: Final = frozenset({NoneType, bool, int, str, bytes})
 """The types whose equal values have equal bytes. That excludes float, because -0.0 equals 0.0."""
+
+_EMPTY: Final[Mapping[type, bytes]] = {
+    list: pack([]),
+    dict: pack({}),
+    set: pack(extension(EXT_SET, pack([]))),
+    tuple: pack(extension(EXT_TUPLE, pack([]))),
+}
 
 
 class Field(NamedTuple):
@@ -34,6 +42,11 @@ class Field(NamedTuple):
     """The encoding of every value that equals the default, if that is known in advance."""
     check: Check | None
     """Tests a value against the annotation, or is None if every value passes."""
+
+    @property
+    def has_empty_default(self) -> bool:
+        """Whether the default is an empty list, dict or set, of which each instance needs its own."""
+        return self.packed_default is not None and type(self.default) in (list, dict, set)
 
 
 @functools.lru_cache(4096)
@@ -54,6 +67,8 @@ def describe(codec: DataclassCodec) -> tuple[Field, ...]:
 
 
 def _packed(default: object) -> bytes | None:
+    if type(default) in _EMPTY and not default:
+        return _EMPTY[type(default)]
     if type(default) not in _ONE_ENCODING:
         return None
     try:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from casty.base import _protocol as p
@@ -18,7 +18,7 @@ from casty.serialization.codegen import BuildAll, Decode, is_built_directly, rec
 from casty.serialization.dataclass_codec import IMMUTABLE, OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.serialization.declarations import UndeclaredTypeError
 from casty.serialization.extensions import BodyError, array_of
-from casty.serialization.fields import describe
+from casty.serialization.fields import Field, describe
 from casty.serialization.migration import build_stored, convert_received, has_migrate
 from casty.serialization.model_validation import ModelValidator
 from casty.serialization.packing import is_array
@@ -208,7 +208,7 @@ class RecordReader:
             return None
         if unset is not None and (unset.flags or codec.stored_names.has_renames):
             return None
-        columns = [self._with_defaults(fields[field.stored_name]) for field in described]
+        columns = [self._with_defaults(field, fields[field.stored_name]) for field in described]
         for field, column in zip(described, columns, strict=True):
             if self._is_stored and field.check and not field.check.fits_all(column):
                 return None
@@ -221,16 +221,18 @@ class RecordReader:
             self.models += values
         return values
 
-    def _with_defaults(self, field: RecordField) -> list[Any]:
+    def _with_defaults(self, field: Field, column: RecordField) -> list[Any]:
         """Return a field's value in every row of a column."""
-        if field.flags is None:
-            return field.values
-        default = self._read_optional(field.default)
+        if column.flags is None:
+            return column.values
+        default: Any = self._read_optional(column.default)
         if type(default) in IMMUTABLE or isinstance(default, Enum):
-            return field.merged(field.values, repeat(default))
+            return column.merged(column.values, repeat(default))
         # Each row needs its own list, or a change to one record would change them all.
-        others = [self._read_optional(field.default) for _ in range(sum(field.flags) - 1)]
-        return field.merged(field.values, [default, *others])
+        if field.has_empty_default and column.default == field.packed_default:
+            return column.merged(column.values, iter(default.copy, None))
+        others = map(self._read_optional, repeat(column.default))
+        return column.merged(column.values, chain([default], others))
 
     def _convert(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
         """Build an instance from fields that may have been written by another version of its class."""
