@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from enum import Flag
 from functools import partial, reduce
 from itertools import compress
-from operator import iadd, length_hint, not_
+from operator import iadd, itemgetter, length_hint, not_
 from typing import TYPE_CHECKING, Any, Final
 
 from casty.base import _protocol as p
@@ -169,19 +169,19 @@ class ColumnWriter:
             return None
         self._encoder.mutables.extend(dicts)
         keys = _joined(dicts)
-        values = _joined(map(dict[Any, Any].values, dicts))
         has_names = _STR.issuperset(map(type, keys))
         count = len(dicts)
         width = sizes[0]
         names = keys[:width]
         if has_names and 0 < width <= count == sizes.count(width) and keys == names * count:
             self._encoder.spend(count * sum(map(len, names)))
-            parts = [values[at::width] for at in range(width)]
+            parts = [list(map(itemgetter(name), dicts)) for name in names]
             columns = [self._column(part, depth + 1, records) for part in parts]
             if _are_unchanged(parts, columns):
                 return ["values", dicts]
             self._padding += padding_for(count, names)
             return ["rows", names, columns]
+        values = _joined(map(dict[Any, Any].values, dicts))
         columns = [self._column(part, depth + 1, records) for part in (keys, values)]
         if not has_names:
             for each in dicts:

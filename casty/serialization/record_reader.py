@@ -14,7 +14,7 @@ from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.serialization.application_errors import ERROR_TYPE
 from casty.serialization.client_limits import check_flag
-from casty.serialization.codegen import BuildAll, Decode, is_built_directly, record_decoder, records_builder
+from casty.serialization.codegen import Decode, is_built_directly, record_decoder
 from casty.serialization.dataclass_codec import IMMUTABLE, OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.serialization.declarations import UndeclaredTypeError
 from casty.serialization.extensions import BodyError, array_of
@@ -100,7 +100,6 @@ class RecordReader:
         self._is_stored = options.mode is CodecMode.STATE
         self._is_exact = options.mode is CodecMode.COMMAND
         self._decoders: dict[DataclassCodec | EnumCodec, Decode] = {}
-        self._builders: dict[DataclassCodec, BuildAll | None] = {}
 
     def record(self, body: Any) -> object:
         """Build a record from the body of its extension value."""
@@ -198,13 +197,11 @@ class RecordReader:
         self, codec: DataclassCodec, fields: dict[str, RecordField], count: int
     ) -> list[object] | None:
         """Build a column's records at once. Return None unless they match a class that has no hooks."""
-        if codec not in self._builders:
-            is_direct = is_built_directly(codec) and not self._always_converts(codec)
-            self._builders[codec] = records_builder(codec) if is_direct else None
-        build = self._builders[codec]
+        if not is_built_directly(codec) or self._always_converts(codec):
+            return None
         described = describe(codec)
         unset = fields.get(UNSET)
-        if build is None or fields.keys() - {UNSET} != {field.stored_name for field in described}:
+        if fields.keys() - {UNSET} != {field.stored_name for field in described}:
             return None
         if unset is not None and (unset.flags or codec.stored_names.has_renames):
             return None
@@ -212,7 +209,7 @@ class RecordReader:
         for field, column in zip(described, columns, strict=True):
             if self._is_stored and field.check and not field.check.fits_all(column):
                 return None
-        values = build(zip(*columns, strict=True) if columns else repeat((), count))
+        values = codec.instances_of(columns, count)
         if unset is not None:
             for value, names in zip(values, unset.values, strict=True):
                 codec.mark_unset(value, names)
