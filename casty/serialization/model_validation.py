@@ -52,7 +52,7 @@ class ModelValidator:
         """Raise `SerializationError` if a model is invalid. Each model must come before those inside it."""
         validated: set[int] = set()
         for cls, group in groupby(models, type):
-            outermost = [model for model in group if id(model) not in validated]
+            outermost = [model for model in group if id(model) not in validated] if validated else list(group)
             shortcut = self._shortcuts[cls]
             if not outermost or shortcut.codec.is_restricted:
                 continue
