@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cached_property
 from itertools import groupby
+from operator import itemgetter
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal
 
@@ -52,7 +53,9 @@ class ModelValidator:
         """Raise `SerializationError` if a model is invalid. Each model must come before those inside it."""
         validated: set[int] = set()
         for cls, group in groupby(models, type):
-            outermost = [model for model in group if id(model) not in validated] if validated else list(group)
+            outermost = list(group)
+            if validated:
+                outermost = [model for model in outermost if id(model) not in validated]
             shortcut = self._shortcuts[cls]
             if not outermost or shortcut.codec.is_restricted:
                 continue
@@ -88,15 +91,18 @@ class _Shortcut:
             converters = self._converters
             if converters is None:
                 return False
-            # A model may lie inside an earlier one of its own class, as in a tree.
-            rows = (
-                [self._input_of(each, inner) for each in models if id(each) not in inner]
-                if converters
-                else [*map(dict, map(vars, models))]
-            )
+            if converters:
+                # A model may lie inside an earlier one of its own class, as in a tree.
+                rows = [self._input_of(each, inner) for each in models if id(each) not in inner]
+            else:
+                rows = list(map(vars, models))  # only an input hook could see the outermost dict, and change it
             if is_limited:
                 check_exponents(self.codec, rows)
-            self._list_adapter.validate_python(rows, strict=True, by_alias=False, by_name=True)
+            if not converters and len(rows) > 1 and self._column_validator is not None:
+                columns = [list(map(itemgetter(key), rows)) for key in self.codec.keys]
+                self._column_validator.validate_python(tuple(columns), strict=True)
+            else:
+                self._list_adapter.validate_python(rows, strict=True, by_alias=False, by_name=True)
         except KeyboardInterrupt:
             raise
         except BaseException:  # a validator may raise anything
@@ -116,6 +122,18 @@ class _Shortcut:
     def _list_adapter(self) -> Any:
         cls: Any = self.codec.cls
         return sys.modules["pydantic"].TypeAdapter(list[cls])
+
+    @cached_property
+    def _column_validator(self) -> Any:
+        """Validates a list of values for each field, which creates no models. None if the class runs code."""
+        cls: Any = self.codec.cls
+        schema = cls.__pydantic_core_schema__
+        if self.codec.has_validators or schema["type"] != "model":  # another type wraps shared definitions
+            return None
+        fields = schema["schema"]["fields"]
+        lists = [{"type": "list", "items_schema": fields[key]["schema"]} for key in self.codec.keys]
+        core = sys.modules["pydantic_core"]
+        return core.SchemaValidator({"type": "tuple", "items_schema": lists}, schema.get("config"))
 
     @cached_property
     def _converters(self) -> list[tuple[str, Convert]] | None:

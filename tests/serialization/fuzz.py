@@ -24,7 +24,7 @@ from casty.serialization.type_filter import TypeFilter
 from casty.serialization.value_codec import CodecMode, ValueCodec
 from tests.serialization.samples import SCALARS, Box, Options, exactly, new_registry, new_value
 
-EXPANSION_MAX = 100
+EXPANSION_MAX = 300  # a byte of padding pays for 64 characters, each of up to four bytes
 SEED_BYTES_MAX = 600
 REFUSED = object()
 

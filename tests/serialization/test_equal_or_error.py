@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
 from io import BytesIO
 
+import pydantic
 import pytest
 from pydantic import BaseModel, field_validator, model_validator
 
@@ -180,3 +181,20 @@ def test_decode_function_runs_once_for_each_value(count):
     decoded.clear()
     codec.decode_limited(data)
     assert decoded == [b"report"] * count
+
+
+class Reading(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(str_max_length=4)
+
+    level: int = pydantic.Field(gt=0)
+    unit: str = "m"
+
+
+@pytest.mark.parametrize("fields", [{"level": 0}, {"level": "5"}, {"level": 1, "unit": "metres"}])
+def test_one_invalid_model_in_a_long_list_is_refused(fields):
+    codec = ValueCodec(TypeRegistry())
+    readings = [Reading(level=level) for level in range(1, 9)]
+    assert codec.decode(codec.encode(readings)) == readings
+    data = codec.encode([*readings, Reading.model_construct(**fields)])
+    with pytest.raises(SerializationError, match="Reading"):
+        codec.decode(data)
