@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from enum import Flag
-from functools import partial, reduce
+from functools import partial
 from itertools import compress
-from operator import iadd, itemgetter, length_hint, not_
+from operator import itemgetter, length_hint, not_
 from typing import TYPE_CHECKING, Any, Final
 
 from casty.base import _protocol as p
@@ -267,7 +267,8 @@ def map_of_lowered(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _joined(containers: Iterable[Iterable[Any]]) -> list[Any]:
-    joined: list[Any] = reduce(iadd, containers, list[Any]())
+    joined: list[Any] = []
+    any(map(joined.extend, containers))  # the loop runs in C
     return joined
 
 
