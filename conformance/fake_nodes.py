@@ -259,7 +259,7 @@ def _hello(request: Message, connection: socket.socket) -> Message:
     host, port = connection.getsockname()
     own = {"store_id": STORE, "boot_id": BOOT, "address": os.environ.get("CF_ADVERTISE") or f"{host}:{port}"}
     same = {name: request[name] for name in ("version", "cluster", "lane", "expected_size")}
-    return message("PEER_LIST.hello", NODE_ID, requests=REQUESTS_VERSION, **own, **same)
+    return message("PEER_LIST.hello", NODE_ID, requests=REQUESTS_VERSION, tables=True, **own, **same)
 
 
 def _response(request: Message, **fields: object) -> Message:

@@ -12,6 +12,7 @@ import pytest
 import casty
 from tests.cli.test_dev import dev
 from tests.project.documents import GUIDE, blocks
+from tests.support import without_key_leak_warning
 
 pytestmark = pytest.mark.processes
 
@@ -48,7 +49,7 @@ def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
         run.say("continue", "total 21")
         run.process.send_signal(signal.SIGINT)
         assert run.process.wait(60) == 130
-    assert capfd.readouterr().err == ""
+    assert without_key_leak_warning(capfd.readouterr().err) == ""
 
 
 @pytest.mark.slow
@@ -64,7 +65,7 @@ def test_exiting_at_a_breakpoint_neither_commits_nor_quarantines(capfd: pytest.C
         with dev("--nodes=1", *OPTIONS) as run:
             run.say("continue", f"total {total}")
             assert run.process.wait(60) == 0
-    assert capfd.readouterr().err == ""
+    assert without_key_leak_warning(capfd.readouterr().err) == ""
     with dev(*OPTIONS) as run:
         run.expect("holds a 1-node cluster")
         assert run.process.wait(60) == 1

@@ -36,7 +36,8 @@ async def send_query(peers: Peers) -> None:
 
 async def propagate_context(peers: Peers) -> None:
     tenant.set(SLOW)
-    assert (await peers.report())["tenant"] is None
+    with pytest.raises(SerializationError, match="context cannot be decoded: the value is too slow"):
+        await peers.report()
 
 
 async def ask_ordinary_actor(peers: Peers) -> None:

@@ -108,8 +108,7 @@ async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Clus
     """[ACTOR-94], [VALUE-3] A message class's `migrate` converts a received message whose fields have other
     names or types.
 
-    If `migrate` raises, the call fails. A class without it ignores unknown fields and uses defaults for missing
-    ones.
+    If `migrate` raises, the call fails. A class without it refuses a renamed field, in a reply too.
     """
     await start(cluster)
 
@@ -119,7 +118,8 @@ async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Clus
     new = order(("count", int), migrate=lambda sent: {"count": int(sent.get("count") or sent["qty"]) + 100})
     await add(cluster, {"a:Order": new}, hosts=True)
     renamed = order(("qty", int, field(default=-1)))
-    assert await ask(cluster, await add(cluster, {"a:Order": renamed}), address, renamed(1)) == renamed(-1)
+    with pytest.raises(ResultLostError, match="a field appears to have been renamed"):
+        await ask(cluster, await add(cluster, {"a:Order": renamed}), address, renamed(1))
     retyped = order("count")
     node = await add(cluster, {"a:Order": retyped})
     assert await ask(cluster, node, address, [retyped("2"), retyped(2)]) == [retyped(102), retyped(2)]
@@ -141,7 +141,8 @@ async def test_a_client_follows_moves_but_not_a_hosts_collision(cluster: Cluster
         register(client, old := version("a:Parcel", "a:Post") | {"a:Order": old_order})
         mirror = client.ref("mirror/1", Mirror)
         assert await mirror.ask(old["a:Parcel"](1), timeout=30) == old["a:Parcel"](1)
-        assert await mirror.ask("b:Order") == old_order(-1)
+        with pytest.raises(ResultLostError, match="a field appears to have been renamed"):
+            await mirror.ask("b:Order")
         with pytest.raises(ResultLostError, match="'a:Post' may be another class"):
             await mirror.ask("b:Post")
 

@@ -55,6 +55,9 @@ def test_recover_command_refuses_corruption_that_startup_skips(
         storage.save_index(write.snapshot, IndexFile(0, len(b"STORE"), crc32(b"STORE"), b""))
     [path] = directory.glob("*.snap")
     flip(path, path.read_bytes().index(b"STORE"))
-    assert run_offline(Namespace(command="recover", directory=str(directory), yes=True)) == EXIT_CONFIG
+    arguments = Namespace(
+        command="recover", directory=str(directory), yes=True, convert_to=None, redeliver=False
+    )
+    assert run_offline(arguments) == EXIT_CONFIG
     assert f"{path.name}: corrupt" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == [directory]

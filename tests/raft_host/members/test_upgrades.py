@@ -144,8 +144,8 @@ async def mixed(nodes: list[DistributedActorSystem]) -> tuple[DistributedActorSy
         (Refund(1), "shop.Refund (n.: no such type; n.: no such type)"),
         (Pay2(1, "tea"), "shop.Pay (n.: no field 'note'; n.: no field 'note')"),
         ({(Kind2.CARD,): {"x": Pay2(1, "tea")}}, "shop.Pay"),
-        (Kind2.CASH, "shop.Kind (n.: no value 'cash'; n.: no value 'cash')"),
-        (Rights2.READ | Rights2.WRITE, "shop.Rights (n.: no flag 2; n.: no flag 2)"),
+        (Kind2.CASH, "shop.Kind (n.: no member 'CASH'; n.: no member 'CASH')"),
+        (Rights2.READ | Rights2.WRITE, "shop.Rights (n.: no member 'WRITE'; n.: no member 'WRITE')"),
     ],
     ids=repr,
 )

@@ -148,9 +148,13 @@ async def test_invalid_content_fails_only_its_own_request(
         with pytest.raises(SerializationError):
             await raw.request(RENEW, address, 1)
     for serial, (address, message) in enumerate([("it", b"\xc1"), ("it", b""), ("$log", b"\1")], 1):
-        fields = serial, 0, address, message, b"\xc1", "key"
+        with pytest.raises(SerializationError, match="context cannot be decoded"):
+            await raw.request(MESSAGE, serial, 0, address, message, b"\xc1", "key", session=session)
+        with pytest.raises(SerializationError, match="context cannot be decoded"):
+            await raw.request(QUERY, address, message, b"\xc1")
+        fields = serial, 0, address, message, None, "key"
         assert (await raw.request(MESSAGE, *fields, session=session)).status == FAILED
-        assert (await raw.request(QUERY, address, message, b"\xc1")).status == FAILED
+        assert (await raw.request(QUERY, address, message, None)).status == FAILED
     assert await raw.message(session, 4, "it", ADD) == (OK, pack(1))
     assert not [line for line in logged(caplog) if "bug in Casty" in line]
 
