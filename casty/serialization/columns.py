@@ -11,21 +11,19 @@ from enum import Flag
 from functools import partial
 from itertools import compress
 from operator import itemgetter, length_hint, not_
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from casty.base import _protocol as p
 from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec
 from casty.serialization.expansion import ExtensionBuilder
 from casty.serialization.fields import Field, describe, is_mutable, may_have_other_attributes
 from casty.serialization.keys import TEXTS
+from casty.serialization.lowering import Lowering
 from casty.serialization.packing import extension
 from casty.serialization.record_codecs import ConvertedCodec, PydanticCodec
 from casty.serialization.records import UNSET
 from casty.serialization.round_trip import PLAIN
 from casty.serialization.tables import RECORD_DEPTH_MAX, UNION_COLUMNS_MAX, padding_for, read_table
-
-if TYPE_CHECKING:
-    from casty.serialization.encoder import Encoder
 
 type Column = list[Any]
 type Write = Callable[[list[Any], int, int], Column | None]
@@ -44,7 +42,7 @@ _STR: Final = frozenset({str})
 class ColumnWriter:
     """Lowers the large containers of an `Encoder`."""
 
-    def __init__(self, encoder: Encoder) -> None:
+    def __init__(self, encoder: Lowering) -> None:
         self.has_tables = False
         self._encoder = encoder
         self._padding = 0
