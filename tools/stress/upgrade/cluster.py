@@ -134,8 +134,8 @@ class Cluster(Processes):
             raise CheckError("no forwarded command committed just before a rollback, so none was replayed")
         counts = Counter(self._outcomes.values())
         return (
-            f"of {counts.total():,} calls with forward=True, {counts['committed']:,} committed, and "
-            f"{counts['unsupported']:,} were refused by an old leader without effect; after a restart, old "
+            f"of {counts.total():,} calls with forward=True, {counts['committed']:,} committed; "
+            f"after a restart, old "
             f"members replayed {self._replayed['old']:,} of them, and new members {self._replayed['new']:,}"
         )
 
