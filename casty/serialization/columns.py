@@ -207,7 +207,7 @@ class ColumnWriter:
     def _records(self, codec: DataclassCodec, items: list[Any], depth: int, records: int) -> Column | None:
         """Lower records of one class, unless one of them needs the rare steps of the generated function."""
         encoder = self._encoder
-        if records == RECORD_DEPTH_MAX:
+        if records == RECORD_DEPTH_MAX or codec.other_slots:
             return None
         if may_have_other_attributes(codec) and not set[str]().union(*map(vars, items)) <= codec.names:
             return None

@@ -62,7 +62,7 @@ class Copier:
 
     def add(self, cls: type, codec: DataclassCodec) -> None:
         """Copy instances of a class that the codec has accepted, if the class is plain enough."""
-        if type(codec) is DataclassCodec and codec.round_trips and not has_migrate(cls):
+        if type(codec) is DataclassCodec and codec.round_trips and not (has_migrate(cls) or codec.other_slots):
             self._dataclasses[cls] = codec
 
     def copy(self, value: object, message_type: type) -> Copy | None:

@@ -79,16 +79,16 @@ def _packed(default: object) -> bytes | None:
 
 
 def may_have_other_attributes(codec: DataclassCodec) -> bool:
-    """Return whether a program can give an instance an attribute that is not a field."""
+    """Return whether a program can give an instance an attribute in its `__dict__` that is not a field."""
     cls: Any = codec.cls
-    return bool(cls.__dictoffset__) and not isinstance(codec, ConvertedCodec) and not is_model(cls)
+    return bool(cls.__dictoffset__) and not isinstance(codec, ConvertedCodec)
 
 
 def is_mutable(codec: DataclassCodec) -> bool:
-    """Return whether instances can change, so that it matters if two references to one become two objects."""
+    """Return whether instances can change or compare by identity, so that one must not become two."""
     cls: Any = codec.cls
     if isinstance(codec, ConvertedCodec):
         return cls.__hash__ in (None, object.__hash__)
     if is_model(cls):
         return not cls.model_config.get("frozen")
-    return not is_named_tuple(cls) and not cls.__dataclass_params__.frozen
+    return not is_named_tuple(cls) and (not cls.__dataclass_params__.frozen or cls.__eq__ is object.__eq__)

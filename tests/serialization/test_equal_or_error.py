@@ -198,3 +198,44 @@ def test_one_invalid_model_in_a_long_list_is_refused(fields):
     data = codec.encode([*readings, Reading.model_construct(**fields)])
     with pytest.raises(SerializationError, match="Reading"):
         codec.decode(data)
+
+
+@dataclass(eq=False)
+class Tally:
+    count: int = 0
+
+
+@dataclass
+class Tallied:
+    def __post_init__(self):
+        self.tally = Tally()
+        self.kind = int
+
+
+class WithBonus:
+    __slots__ = ("bonus",)
+
+
+@dataclass(slots=True)
+class Salary(WithBonus):
+    amount: int
+
+
+@pytest.mark.parametrize("mode", CodecMode)
+@pytest.mark.parametrize("copies", [1, 8])
+@pytest.mark.parametrize(
+    ("make", "change", "name"),
+    [
+        (Tallied, lambda value: setattr(value.tally, "count", 30), "tally"),
+        (Tallied, lambda value: setattr(value, "kind", str), "kind"),
+        (lambda: Salary(1), lambda value: setattr(value, "bonus", 30), "bonus"),
+        (lambda: Reading(level=1), lambda value: vars(value).update(depth=3), "depth"),
+    ],
+)
+def test_an_attribute_of_any_kind_that_would_be_lost_is_refused(mode, copies, make, change, name):
+    codec = ValueCodec(TypeRegistry(), mode)
+    values = [make() for _ in range(copies)]
+    assert codec.decode(codec.encode(values)) == values
+    change(values[-1])
+    with pytest.raises(SerializationError, match=f"the attribute '{name}' of .* would be lost"):
+        codec.encode(values)

@@ -67,7 +67,8 @@ class Codecs:
         )
         self.messages = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.STATE)
         """The codec for messages, and for the outcomes and progress of jobs."""
-        self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.REPLY)
+        self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
+        """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
         self._moved = member_codec(MemberTypes(types, self._find_moved), CodecMode.STATE)
 
