@@ -114,7 +114,9 @@ TABLE: dict[type[Any], list[Row]] = {
         *_CLUSTER_HANDLE,
         *properties("listen", "peers", "members", "persistence_dir"),
         *properties("is_leader", "leader_id", "commit_index", "last_applied"),
-        *thread_safe(call("health")),
+        *thread_safe(
+            call("health"), call("encode_state", 1), call("decode_state", b"\xc1\x01\0\0\0\x01\x90\x01")
+        ),
         call("events"),
         call("lookup", "counter/1"),
         *needs_started_node(
