@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import Any
 
 from conformance.model.basics import Log, Violation, require_equal
-from conformance.wire.batch import Batch, Store, is_batch, join_snapshot, split_snapshot
+from conformance.wire.batch import Batch, Command, Store, is_batch, join_snapshot, split_snapshot
 from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import pack, value_in
 
@@ -19,7 +19,7 @@ def read_command(data: bytes) -> Any:
         Violation: The data is neither (KV-4).
     """
     try:
-        return Batch.decode(data) if is_batch(data) else value_in(data)
+        return Batch.decode(data) if is_batch(data) else value_in(Command.split(data).value)
     except (ValueError, PackedError) as error:
         raise Violation("KV-4", "a command that every member can read", got=str(error)) from None
 

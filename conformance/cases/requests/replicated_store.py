@@ -44,6 +44,7 @@ from conformance.wire.batch import (
     MARK,
     RECOVERED,
     STAMP_BYTES,
+    STRICT,
     Batch,
     Store,
     join_snapshot,
@@ -165,15 +166,20 @@ async def node_exits_on_invalid_batch(env: CaseEnv) -> None:
 
 @case("Q-72", "RESTORE-2", "REQUEST-1", capabilities=(*CAPS, "introspect"))
 async def recovered_value_is_applied(env: CaseEnv) -> None:
-    """An application command from before a cluster recovery is applied like any other.
+    """An application command that is strict, or from before a cluster recovery, is applied like any other.
 
     given: n1 follows n2
-    when: n2 commits a put prefixed with its old index, 14
-    expect: `$kv` has the value
-    why: a new member of a recovered cluster gets these entries
+    when: n2 commits a put prefixed with its old index, a strict put, and a put with both prefixes
+    expect: `$kv` has the three values
+    why: a new member of a recovered cluster gets these entries, and none of them is a batch
     """
-    scripted = await follow_log(env, Entry(1, "command", RECOVERED + (14).to_bytes(8) + command()))
-    await expect_values(scripted, k=1)
+    commands = (
+        RECOVERED + (14).to_bytes(8) + command(key="recovered"),
+        STRICT + command(key="strict"),
+        RECOVERED + (15).to_bytes(8) + STRICT + command(key="both"),
+    )
+    scripted = await follow_log(env, *(Entry(1, "command", data) for data in commands))
+    await expect_values(scripted, recovered=1, strict=1, both=1)
 
 
 # ------------------------------------------------------------------------------------------------ as a leader

@@ -11,6 +11,7 @@ from spec.tools.vectors.vector import Group
 type Step = dict[str, Any]
 
 MARK = b"\xc1"
+STRICT = MARK + b"\xc0"
 SESSION = bytes.fromhex("5e551011") * 4
 TUPLE, DATETIME, DATE, UUID, SHARED = 3, 7, 8, 12, 20
 
@@ -228,6 +229,20 @@ REPLICAS = Group(
             rules=("RESTORE-2",),
         ),
         log(
+            "STRICT",
+            "A strict command is a user's value after a prefix, and not a batch",
+            command(PUT, STRICT),
+            after=DICTIONARY,
+            rules=("REQUEST-1",),
+        ),
+        log(
+            "RECOVERED-STRICT",
+            "A strict command from before a recovery keeps its prefix, after its old index",
+            command(PUT, MARK + MARK + (14).to_bytes(8) + STRICT),
+            after=DICTIONARY,
+            rules=("RESTORE-2", "REQUEST-1"),
+        ),
+        log(
             "CHAIN",
             "A batch that does not name the stamp of the store changes nothing, and neither does its successor",
             batch(stamp(9), stamp(10), {b"v": b""}),
@@ -310,7 +325,8 @@ REPLICAS = Group(
         ),
         bad("COMMAND-MARK", "Nothing follows the mark", "REQUEST-1", command=MARK),
         bad("RECOVERED-INDEX", "The old index is incomplete", "RESTORE-2", command=MARK + MARK + bytes(7)),
-        bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + packed(None)),
+        bad("STRICT-EMPTY", "No value follows the prefix of a strict command", "REQUEST-1", command=STRICT),
+        bad("BATCH-NUMBER", "The batch is not an array", "REPLICA-2", command=MARK + packed(1)),
         bad_batch("FIELDS", "The keys are missing", 4),
         bad_batch("MORE", "There is one field more", 5, None),
         bad_batch("PREVIOUS", "The previous stamp is too short", 0, stamp(1)[1:]),

@@ -72,7 +72,7 @@ class Member:
             return
         if self.dictionary is None:
             self.dictionary = KeyValue()
-        _, value = value_of(Index(2), entry)
+        _, value, _ = value_of(Index(2), entry)
         self.dictionary.apply(checked(value_codec().decode(value)))
 
     def snapshot(self) -> bytes:
