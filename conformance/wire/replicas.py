@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from conformance.wire.batch import FORMAT_KEY, STAMP_BYTES, TIME_BYTES, Batch, is_batch
+from conformance.wire.batch import FORMAT_KEY, STAMP_BYTES, TIME_BYTES, Batch, Command, is_batch
 from conformance.wire.describe import (
     encoded_text,
     escaped,
@@ -29,14 +29,17 @@ _QUEUE: Final = b"$jobs/"
 
 
 def batch_lines(message: Message) -> Iterator[str]:
-    """Yield a readable line for each write in the batches of an AppendEntries request.
+    """Yield a readable line for each command of an AppendEntries request, and each write in its batches.
 
     Other messages yield nothing. Malformed data is shown as raw bytes and never raises an exception.
     """
     if message.kind != "APPEND_ENTRIES_REQ":
         return
     for index, entry in enumerate(message["entries"], message["prev_log_index"] + 1):
-        if entry.kind != "command" or not is_batch(entry.data):
+        if entry.kind != "command":
+            continue
+        if not is_batch(entry.data):
+            yield f"entry {index}: {_command(Command.split(entry.data))}"
             continue
         try:
             batch = Batch.decode(entry.data)
@@ -52,6 +55,12 @@ def batch_lines(message: Message) -> Iterator[str]:
             except _MALFORMED:
                 lines = [f"key {value_text(key)} = {value_text(value)}"]
             yield from (f"  {line}" for line in lines)
+
+
+def _command(command: Command) -> str:
+    kind = "strict command" if command.is_strict else "command"
+    origin = "" if command.old_index is None else f", recovered from index {command.old_index}"
+    return f"{kind} {encoded_text(command.value)}{origin}"
 
 
 def _write(key: bytes, value: bytes | None) -> Iterator[str]:

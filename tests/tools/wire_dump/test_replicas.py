@@ -161,6 +161,22 @@ def test_the_keys_of_operators_and_deploys_are_readable() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("id", "line"),
+    [
+        ("STORE-UNUSED", "entry 7: command {}"),
+        ("STORE-STRICT", "entry 7: strict command {}"),
+        ("STORE-RECOVERED", "entry 7: command {}, recovered from index 14"),
+        ("STORE-RECOVERED-STRICT", "entry 7: strict command {}, recovered from index 14"),
+    ],
+)
+def test_the_tool_decodes_a_command_in_each_form(id: str, line: str, tool: Tool) -> None:
+    """[REQUEST-1, RESTORE-2]"""
+    shown = tool("decode", encode(append(batch_of(id))).encode().hex(), "-d2").out
+    assert line.format({"op": "put", "key": "a", "value": 1}) in shown
+    assert "batches" not in shown
+
+
 def test_the_tool_counts_the_writes_and_lists_them_on_request(tool: Tool) -> None:
     frame, jobs = (encode(append(batch_of(id))).encode().hex() for id in ("STORE-KINDS", "STORE-JOBS"))
     assert "+1 entry 7 batches 7 (2.9 after none, 20 writes) commit=6" in tool("decode", frame, "-d1").out
