@@ -8,6 +8,7 @@ import re
 import shutil
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 import casty
 import kvstore
 import kvstore_replay
-from casty import CommitUncertainError, NotExecutedError, SystemStoppedError
+from casty import CommitUncertainError, NotExecutedError, StorageError, SystemStoppedError
 from casty.types import LogPosition
 from kvstore import WINDOW_ENTRIES, Store
 from tests.cluster.harness import free_port
@@ -36,7 +37,7 @@ def restored(store: Store) -> Store:
     """Return a store that had other state before it restored a snapshot of `store`."""
     other = Store()
     put(other, "stale", "stale", start_index=0, index=1)
-    other.restore_snapshot(store.create_snapshot())
+    other.restore(deepcopy(store.save()))
     return other
 
 
@@ -113,6 +114,7 @@ RESTORED = CommitUncertainError("this member restored a snapshot").with_effect("
         ([("delayed", UNCERTAIN), ("committed", None)], "ok", "new"),
         ([("committed", RESTORED)], "ok", "new"),
         ([("delayed", UNCERTAIN), ("lost", SystemStoppedError("nothing was done"))], "unknown", "old"),
+        ([("delayed", UNCERTAIN), ("lost", StorageError("the callback has halted"))], "unknown", "old"),
         ([("delayed", UNCERTAIN), ("committed after the window", None)], "unknown", "new"),
         ([("delayed", UNCERTAIN)] + [("lost", REFUSED)] * (kvstore.MAX_ATTEMPTS - 1), "unknown", "old"),
     ],
@@ -137,10 +139,12 @@ HARMLESS_EDITS = {
     "no edit": (PUT_BODY, PUT_BODY),
     "a new key read with get": (PUT_BODY, f'{PUT_BODY}                command.get("ttl")\n'),
 }
-HARMFUL_EDITS = {
+HALTING_EDITS = {
     "a new key read with brackets": (PUT_BODY, f'{PUT_BODY}                command["ttl"]\n'),
     "a longer pattern": (PUT_PATTERN, f'{PUT_PATTERN}, "ttl": ttl'),
     "a renamed action": ('"action": "cas"', '"action": "swap"'),
+}
+HARMFUL_EDITS = {
     "a shorter window": ("WINDOW_ENTRIES = 10_000", "WINDOW_ENTRIES = 2"),
     "no deduplication": ('if command["id"] in self.results:', "if False:"),
     "a restore that drops the values": ('snapshot["values"]', 'snapshot.get("data", {})'),
@@ -175,6 +179,14 @@ def test_the_replay_test_passes(name: str, tmp_path: Path, monkeypatch: pytest.M
 def test_the_replay_test_fails(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     use_edited_store(HARMFUL_EDITS[name], tmp_path, monkeypatch)
     with pytest.raises(AssertionError):
+        kvstore_replay.test_the_released_log_gives_the_same_state(tmp_path)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", HALTING_EDITS)
+def test_the_replay_halts(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_edited_store(HALTING_EDITS[name], tmp_path, monkeypatch)
+    with pytest.raises(StorageError, match=r"ttl|unknown command"):
         kvstore_replay.test_the_released_log_gives_the_same_state(tmp_path)
 
 

@@ -11,6 +11,7 @@ from types import ModuleType
 
 import pytest
 
+from casty import StorageError
 from tests.cluster.harness import free_port
 from tests.examples.terminal import output_of, running
 from tests.project.documents import GUIDE, blocks, namespace
@@ -58,7 +59,7 @@ def test_the_replay_test_fails_only_after_a_harmful_edit(
         names["test_the_released_log_gives_the_same_state"](tmp_path / folder)
 
     replay_with(f'command.get("ttl"); {ASSIGNMENT}', "get")
-    with pytest.raises(AssertionError):
+    with pytest.raises(StorageError, match="KeyError"):
         replay_with(f'command["ttl"]; {ASSIGNMENT}', "brackets")
     with pytest.raises(AssertionError):
         replay_with(LONGER_PATTERN, "pattern")
