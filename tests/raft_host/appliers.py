@@ -18,6 +18,7 @@ from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, 
 from casty.raft_host.apply.applier import Applier
 from casty.raft_host.apply.backlog import Proposal, ReadEntries
 from casty.raft_host.apply.callback_applier import Sources
+from casty.raft_host.apply.outcomes import Outcomes
 from casty.raft_host.apply.skips import Skips
 from casty.raft_host.apply.snapshot_format import SnapshotData, read_chunks, read_contents
 from casty.raft_host.apply.snapshotter import SnapshotSchedule
@@ -93,7 +94,13 @@ class Bench:
         sources = Sources(read or self.read, self.read_chunk, decode, Skips(skips))
         schedule = SnapshotSchedule(snapshot_every, random)
         self.applier = Applier(
-            self.map, sources, schedule, self.save, self.fatal.append, asyncio.get_running_loop().time
+            self.map,
+            sources,
+            schedule,
+            self.save,
+            self.fatal.append,
+            asyncio.get_running_loop().time,
+            Outcomes(),
         )
 
     async def read(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
