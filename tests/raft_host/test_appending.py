@@ -18,7 +18,6 @@ from casty import (
 )
 from tests.cluster.actors import Point
 from tests.cluster.harness import (
-    BOUND,
     Recorder,
     append,
     client,
@@ -173,24 +172,21 @@ async def test_commands_may_be_dataclasses_named_in_the_callbacks_annotation() -
         assert seen[nodes.index(leader)][0] is not mine
 
 
-async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
-    """COMMIT-3: A node stops Raft at a command that it cannot decode, instead of applying later commands
-    without it.
-    """
-    with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)
-        async with cluster() as nodes:
-            leader = await leader_of(nodes)
-            other = others(nodes, leader)[0]
-            types_of(other)._trusted = ()
-            other.set_apply_callback(lambda command: None)
-            leader.register_type(Point)
-            assert await leader.append_command(Point(1))
-            try:
-                await asyncio.sleep(BOUND)
-            finally:
-                for call in (other.append_command(1), other.wait_ready(), other.create_snapshot()):
-                    with pytest.raises(StorageError, match="entry 2 cannot be decoded"):
-                        await call
+async def test_a_command_that_a_node_cannot_read_halts_its_callback() -> None:
+    """COMMIT-3: A node halts at a command that it cannot decode, instead of applying later ones without it."""
+    async with cluster() as nodes:
+        leader = await leader_of(nodes)
+        other = others(nodes, leader)[0]
+        types_of(other)._trusted = ()
+        seen: list[object] = []
+        other.set_apply_callback(seen.append)
+        leader.register_type(Point)
+        assert await leader.append_command(Point(1))
+        assert await leader.append_command(2)
+        for call in (other.wait_ready(), other.append_command(1, forward=True)):
+            with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):
+                await call
+        assert seen == []
 
 
 @pytest.mark.extended

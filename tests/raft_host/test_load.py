@@ -127,8 +127,7 @@ def test_a_snapshot_that_is_being_restored_does_not_count_as_waiting_commands(tm
         system.set_apply_callback(seen.append)
         system.set_snapshot_callbacks(lambda: b"", restore_slowly)
         async with system:
-            await until(lambda: system.is_leader)
-            await asyncio.sleep(1)
+            await asyncio.sleep(2)
             assert system.health().reason.endswith("it is restoring a snapshot")
             assert await system.append_command("first", timeout=20)
 

@@ -206,7 +206,7 @@ async def test_wait_ready_names_a_missing_restore_callback(tmp_path: Path) -> No
     again = node(size=1, persistence_dir=tmp_path / "n1")
     again.set_apply_callback(lambda command: None)
     async with again:
-        await until(lambda: again.is_leader and again.commit_index == 3)
+        await until(lambda: again.commit_index == 3)
         with pytest.raises(TimeoutError) as raised:
             await again.wait_ready(0.01)
         text = "leader n1 is known; 0 of 3 entries are applied here; a snapshot needs set_snapshot_callbacks()"

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
+from casty import ApplicationError, ApplyError, DistributedActorSystem, MessageTooLargeError
 from casty.raft_host.entries import COMMAND_OVERHEAD
-from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
+from tests.cluster.harness import Recorder, append, cluster, durable, until, within
 from tests.network.inside import node_of
 from tests.raft_host.harness import raft_of
 
@@ -44,21 +43,18 @@ def _last(system: DistributedActorSystem) -> tuple[int, int]:
 
 
 class Account:
-    """A state machine that rejects overdrafts. `is_faulty` gives one replica a bug."""
+    """A state machine that rejects overdrafts."""
 
-    def __init__(self, system: DistributedActorSystem, *, is_faulty: bool = False) -> None:
+    def __init__(self, system: DistributedActorSystem) -> None:
         self.balance = 0
         self.seen: list[Any] = []
-        self._is_faulty = is_faulty
         system.set_apply_callback(self.apply)
 
     def apply(self, amount: int) -> None:
         self.seen.append(amount)
         if self.balance + amount < 0:
-            raise ValueError(f"{self.balance} is not enough for {amount}")
+            raise ApplicationError(f"{self.balance} is not enough for {amount}")
         self.balance += amount
-        if self._is_faulty:
-            raise LookupError("a bug of this replica's")
 
 
 def _errors_with(caplog: pytest.LogCaptureFixture, words: str) -> int:
@@ -66,28 +62,26 @@ def _errors_with(caplog: pytest.LogCaptureFixture, words: str) -> int:
 
 
 @pytest.mark.extended
-async def test_all_servers_continue_after_a_callback_has_raised(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_all_servers_continue_after_a_rejection(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """COMMIT-3, COMMIT-4: The caller gets the error.
 
-    Every server logs it and skips no entry, even after a restart.
+    No server logs an error or skips an entry, even after a restart.
     """
     each = durable(tmp_path)
     async with cluster(each=each) as nodes:
         accounts = [Account(system) for system in nodes]
         leader = await append(nodes, 5)
         with pytest.raises(
-            ApplyError, match=r"entry \d+ is committed, but the apply callback raised ValueError"
+            ApplyError, match=r"entry \d+ is committed, but the apply callback raised ApplicationError"
         ) as raised:
             await leader.append_command(-7)
-        assert isinstance(raised.value.__cause__, ValueError)
+        assert isinstance(raised.value.__cause__, ApplicationError)
         assert await leader.append_command(-2)
         assert leader.last_applied == leader.commit_index
         await until(lambda: all(account.seen == [5, -7, -2] for account in accounts))
         await until(lambda: len({system.last_applied for system in nodes}) == 1)
         assert [account.balance for account in accounts] == [3, 3, 3]
-        assert _errors_with(caplog, "the apply callback raised") == len(nodes)
+        assert _errors_with(caplog, "the apply callback") == 0
         assert [node_of(system).failure.error for system in nodes] == [None, None, None]
     caplog.clear()
     async with cluster(each=each) as nodes:
@@ -95,23 +89,4 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         await append(nodes, 1)
         await until(lambda: all(account.seen == [5, -7, -2, 1] for account in accounts))
         assert [account.balance for account in accounts] == [4, 4, 4]
-        assert _errors_with(caplog, "the apply callback raised") == len(nodes)
-
-
-@pytest.mark.parametrize("where", ["leader", "follower"])
-async def test_a_bug_on_one_server_does_not_affect_the_others(
-    where: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """COMMIT-4: Only the faulty server logs the error, and only its callers see it."""
-    async with cluster() as nodes:
-        leader = await leader_of(nodes)
-        faulty = leader if where == "leader" else next(each for each in nodes if each is not leader)
-        accounts = [Account(system, is_faulty=system is faulty) for system in nodes]
-        outcomes = await asyncio.gather(
-            *(leader.append_command(amount) for amount in (1, 2, 3)), return_exceptions=True
-        )
-        kind = ApplyError if where == "leader" else bool
-        assert all(isinstance(outcome, kind) for outcome in outcomes), outcomes
-        await until(lambda: all(account.balance == 6 for account in accounts))
-        assert await leader_of(nodes) is leader
-        assert _errors_with(caplog, "the apply callback raised") == 3
+        assert _errors_with(caplog, "the apply callback") == 0

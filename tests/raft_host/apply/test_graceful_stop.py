@@ -14,6 +14,7 @@ from casty import (
     Actor,
     ApplicationError,
     ApplyError,
+    CommitUncertainError,
     Context,
     DistributedActorSystem,
     ReplicatedActor,
@@ -72,7 +73,7 @@ async def test_restart_replays_the_commands_that_met_a_stopped_actor(call: str, 
 
     async def append_while_stopping() -> None:
         snapshots.append(await system.create_snapshot())
-        await append_all(system, *range(1, 30))
+        await asyncio.gather(*map(system.append_command, range(1, 30)), return_exceptions=True)
         await asyncio.sleep(1)
         snapshots.append(await system.create_snapshot())
 
@@ -125,8 +126,8 @@ async def test_until_the_actors_stop_only_a_failed_call_to_casty_prevents_snapsh
     assert any(snapshots) == is_rejected
 
 
-async def test_on_stop_can_use_the_log_after_the_callback_met_a_stopped_actor() -> None:
-    """[ACTOR-35] This is why a callback still gets later commands, even if it might save their position."""
+async def test_callback_that_met_a_stopped_actor_gets_no_further_command() -> None:
+    """[ACTOR-35] Its state lacks a command, so a later one would give `on_stop` a wrong answer."""
     numbers: list[int] = []
 
     async def apply(command: int, at: LogPosition) -> None:
@@ -135,15 +136,17 @@ async def test_on_stop_can_use_the_log_after_the_callback_met_a_stopped_actor() 
             await listener.ask(command)
 
     async def append_while_stopping() -> None:
-        await append_all(system, 1, 2)
-        await system.read_barrier()
+        with pytest.raises(CommitUncertainError, match="will apply the entry at its next start"):
+            await system.append_command(1)
+        with pytest.raises(StorageError):
+            await system.append_command(2)
         numbers.append(3)
 
     async with harness.cluster(1) as (system,):
         await system.spawn(StopHook, append_while_stopping)
         listener = await system.spawn(Numbers, [])
         system.set_apply_callback(apply)
-    assert numbers == [1, 2, 3]
+    assert numbers == [1, 3]
 
 
 async def test_callback_that_converts_errors_gets_no_command_after_its_actor_has_stopped() -> None:

@@ -12,6 +12,7 @@ import pytest
 from casty import (
     Actor,
     ActorRef,
+    ApplicationError,
     ApplyError,
     CommitUncertainError,
     Context,
@@ -70,7 +71,10 @@ async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[st
 
         async def apply(command: str) -> None:
             if command in waits:
-                await waits[command]()
+                try:
+                    await waits[command]()
+                except ReentrancyError as error:
+                    raise ApplicationError(repr(error)) from error
 
         node.set_apply_callback(apply)
         node.set_snapshot_callbacks(lambda: b"", lambda data: None)

@@ -14,7 +14,7 @@ from casty.raft_host.apply import snapshot_format
 from casty.raft_host.apply.callback_monitor import CallbackMonitor
 from casty.raft_host.apply.callbacks import Callbacks
 from casty.raft_host.apply.snapshot_format import SnapshotData, read_contents
-from casty.raft_host.entries import as_recovered, is_batch, value_of
+from casty.raft_host.entries import STRICT, as_recovered, is_batch, value_of
 from casty.types import LogPosition
 from tests.raft_host.appliers import batch, entry_of
 
@@ -71,7 +71,9 @@ def test_command_keeps_its_original_index_across_repeated_recoveries() -> None:
     value = Entry(Term(1), EntryKind.COMMAND, b"\x01")
     twice = as_recovered(Index(900), as_recovered(Index(7), value))
     assert twice.data == bytes.fromhex("c1c1 0000000000000007 01")
-    assert value_of(Index(5000), twice) == value_of(Index(7), value) == (7, b"\x01")
+    assert value_of(Index(5000), twice) == value_of(Index(7), value) == (7, b"\x01", False)
+    strict = value._replace(data=STRICT + value.data)
+    assert value_of(Index(9), as_recovered(Index(8), as_recovered(Index(7), strict))) == (7, b"\x01", True)
     writes = entry_of(batch(0, 1))
     assert as_recovered(Index(7), writes) == writes
     assert [is_batch(entry) for entry in (value, twice, writes)] == [False, False, True]

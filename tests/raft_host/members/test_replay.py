@@ -9,6 +9,7 @@ import pytest
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.testing import Cluster
+from tests.cluster.harness import until
 from tests.raft_host.inside import core_of, stall_entries, stall_snapshots
 
 pytestmark = pytest.mark.extended
@@ -70,6 +71,12 @@ class SlowStores:
         return core_of(self._cluster.systems["n3"]).term
 
 
+async def elected(cluster: Cluster) -> str:
+    """Wait for a member to win an election, and return it even if it is still replaying its log."""
+    await until(lambda: cluster.computers.leader is not None)
+    return cluster.computers.name_of(cluster.computers.leader)
+
+
 @each_stall
 @pytest.mark.parametrize(("replaying", "steady"), [("n2", "n3"), ("n3", "n2")])
 @pytest.mark.slow_except("n2-n3-stall_entries", "n3-n2-stall_snapshots")
@@ -102,7 +109,7 @@ async def test_replaying_member_that_wins_an_election_transfers_leadership(
     await stores.start()
     await stores.restart_stalled("n2")
     await cluster.kill("n1")
-    assert await cluster.leader() == "n2"
+    assert await elected(cluster) == "n2"
     assert await stores.add() == 3
     assert await cluster.leader() == "n3"
 
@@ -118,12 +125,12 @@ async def test_first_member_to_finish_leads_if_all_are_replaying(cluster: Cluste
     stores = SlowStores(cluster, stall)
     await stores.start()
     await stores.restart_stalled(*NODES)
-    elected = await cluster.leader()
+    first = await elected(cluster)
     term = stores.term
     await asyncio.sleep(10)
     assert stores.term == term
 
-    fastest = next(node for node in NODES if node != elected)
+    fastest = next(node for node in NODES if node != first)
     stores.stalled.remove(fastest)
     assert await stores.add() == 3
     stores.stalled.clear()

@@ -198,10 +198,10 @@ async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path)
 
 
 @pytest.mark.extended
-async def test_member_stops_raft_at_a_command_from_a_newer_version_and_reports_both_schemas(
+async def test_member_halts_at_a_command_from_a_newer_version_and_reports_both_schemas(
     tmp_path: Path,
 ) -> None:
-    """COMMIT-5, COMMIT-6: A member that cannot decode a command, for example after a rollback, stops
+    """COMMIT-5, COMMIT-6: A member that cannot decode a command, for example after a rollback, halts
     while the others continue.
     """
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -212,8 +212,9 @@ async def test_member_stops_raft_at_a_command_from_a_newer_version_and_reports_b
         await back.shutdown()
         old = node(rest[0], **durable(tmp_path)(0))
         with_ledger(old, OLD)
-        with pytest.raises(StorageError, match="'amount', 'note' in the command, but 'amount' on this node"):
-            await within(old.serve())
+        async with old:
+            with pytest.raises(StorageError, match="'amount', 'note' in the command, but 'amount' on this"):
+                await within(old.wait_ready())
         await append(rest, "tea")
 
 
@@ -251,7 +252,7 @@ async def test_members_without_a_store_accept_commands_but_not_replicated_actors
             ):
                 await each.ref("sum", Sum).ask(1, timeout=0.5)
         raft = raft_of(leader)
-        assert raft.log.entry(raft.log.last_index).data == b"\x81\xa1a\x01"
+        assert raft.log.entry(raft.log.last_index).data == b"\xc1\xc0\x81\xa1a\x01"
 
 
 PAY1: Mapping[str, type] = {"shop.Pay": Pay1}
