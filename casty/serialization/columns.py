@@ -14,6 +14,7 @@ from operator import itemgetter, length_hint, not_
 from typing import Any, Final
 
 from casty.base import _protocol as p
+from casty.serialization.command_fields import allowed_violations
 from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec
 from casty.serialization.expansion import ExtensionBuilder
 from casty.serialization.fields import Field, describe, is_mutable, may_have_other_attributes
@@ -21,7 +22,7 @@ from casty.serialization.keys import TEXTS
 from casty.serialization.lowering import Lowering
 from casty.serialization.packing import extension
 from casty.serialization.record_codecs import ConvertedCodec, PydanticCodec
-from casty.serialization.records import UNSET
+from casty.serialization.records import LOOSE, UNSET
 from casty.serialization.round_trip import PLAIN
 from casty.serialization.tables import RECORD_DEPTH_MAX, UNION_COLUMNS_MAX, padding_for, read_table
 
@@ -215,7 +216,7 @@ class ColumnWriter:
         if parts is None:
             return None
         fields = list(zip(describe(codec), parts, strict=True))
-        if encoder.is_stored and not all(field.check.fits_all(part) for field, part in fields if field.check):
+        if encoder.is_stored and not _fit_annotations(fields):
             return None
         if not codec.round_trips:
             encoder.to_try.add(object)
@@ -229,6 +230,10 @@ class ColumnWriter:
         if isinstance(codec, PydanticCodec) and (unset := codec.unset_in_each(items)):
             names.append(UNSET)
             lowered.append([UNSET, ["values", unset]])
+        # Only lowering has a budget. Before it, the check could walk a value with shared parts for hours.
+        if encoder.is_command and not _fit_annotations(fields):
+            names.append(LOOSE)
+            lowered.append([LOOSE, ["values", [allowed_violations(codec, item) for item in items]]])
         self._padding += padding_for(len(items), names)
         return ["dataclass", codec.name, lowered]
 
@@ -262,6 +267,10 @@ def map_of_lowered(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     if len(lowered) < len(pairs):
         raise ValueError(f"two of the collection's {len(pairs):,} keys or elements are equal")
     return lowered
+
+
+def _fit_annotations(fields: list[tuple[Field, list[Any]]]) -> bool:
+    return all(field.check.fits_all(values) for field, values in fields if field.check)
 
 
 def _joined(containers: Iterable[Iterable[Any]]) -> list[Any]:

@@ -175,9 +175,10 @@ def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, An
     data = codec_with(loose, "message").encode(loose("a", uuid4(), **field))
     with pytest.raises(SerializationError, match=text):
         codec_with(User, "message").decode(data)
-    for mode in ("command", "stored"):
-        data = codec_with(loose, mode).encode(loose("a", uuid4(), **field))
-        assert vars(codec_with(User, mode).decode(data))["age"] == field["age"]
+    # A command of Casty 1.x has the bytes of a message, because its types were not checked.
+    assert vars(codec_with(User, "command").decode(data))["age"] == field["age"]
+    data = codec_with(loose, "stored").encode(loose("a", uuid4(), **field))
+    assert vars(codec_with(User, "stored").decode(data))["age"] == field["age"]
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -413,7 +414,7 @@ def test_a_container_whose_items_would_be_coerced_is_refused_unless_it_is_stored
     stored = ValueCodec(types, CodecMode.STATE)
     messages = ValueCodec(types)
     assert stored.decode(stored.encode(model)) == model
-    assert_refused(model, "wrong type")
+    assert_refused(model, "(wrong type|Pair.right is declared as int)")
     name = next(iter(fields))
     body = [types.codec_for(Containers).name, {name: msgpack.unpackb(messages.encode(fields[name]))}]
     with pytest.raises(SerializationError, match="wrong type"):

@@ -67,11 +67,12 @@ def test_a_renamed_record_has_the_encoding_of_the_old_one(mode: CodecMode) -> No
     pairs: list[tuple[object, object]] = [
         (OldItem(1), Item(1)),
         (OldItem(1, "gift"), Item(1, "gift")),
-        (OldItem(mistyped), Item(mistyped)),
         (OldItem(1), InheritedItem(1)),
         (OldItem(1), SwappedTuple(1)),
         (OldModel(qty=1), Model(quantity=1)),
     ]
+    if mode is not CodecMode.COMMAND:  # which refuses such a field
+        pairs.append((OldItem(mistyped), Item(mistyped)))
     for old, new in pairs:
         data = codec_of(type(old), mode).encode(old)
         codec = codec_of(type(new), mode)
