@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import batched
 from typing import TYPE_CHECKING, Any
 
-from casty import Actor, Context, DistributedActorSystem
+from casty import Actor, ApplicationError, Context, DistributedActorSystem
 from casty.types import Lease, LogPosition
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Ledger:
         self.index = at.index
         world.record_applied(self._node, command.number, at, len(self.numbers))
         if command.is_refused:
-            raise ValueError("the ledger has only counted it")
+            raise ApplicationError("the ledger has only counted it")
 
     async def _create(self) -> bytes | Iterator[bytes]:
         await asyncio.sleep(self._world.snapshot_seconds)
