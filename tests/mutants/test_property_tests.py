@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.mutants.table import BUSY_NODES, CONNECTIONS, GRACEFUL_STOPS, REMOTE_REFS, Mutant, load
+from tests.mutants.table import BUSY_NODES, CONNECTIONS, GRACEFUL_STOPS, LOG_MISTAKES, REMOTE_REFS, Mutant, load
 from tests.support import ROOT
 
 PRINT_FIRST_VIOLATION: Final = """
@@ -25,7 +25,13 @@ for seed in {seeds}:
 
 MUTANTS: Final = [
     pytest.param(table.stem, seeds_max, mutant, id=f"{table.stem}: {mutant.name}")
-    for table, seeds_max in ((GRACEFUL_STOPS, 40), (BUSY_NODES, 200), (CONNECTIONS, 200), (REMOTE_REFS, 40))
+    for table, seeds_max in (
+        (GRACEFUL_STOPS, 40),
+        (BUSY_NODES, 200),
+        (CONNECTIONS, 200),
+        (REMOTE_REFS, 40),
+        (LOG_MISTAKES, 100),
+    )
     for mutant in load(table)
 ]
 
