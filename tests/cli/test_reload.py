@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -90,6 +91,37 @@ def test_reload_keeps_data_and_ports_and_explains_each_mistake_once() -> None:
         save(SHOP)
         run.expect("CASTY_SEEDS=")
         assert add_item(run.screen.readline().strip(), "tea") == "old 4"
+
+
+LOG = """
+from casty import Actor
+
+class Appender(Actor[str]):
+    async def receive(self, msg, ctx):
+        ctx.reply(await ctx.system.append_command(msg, forward=True))
+
+async def setup(system):
+    system.set_apply_callback(lambda command: print("applied", int(command)))
+    await system.spawn(Appender, name="appender")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_an_edit_heals_a_cluster_whose_members_have_all_halted() -> None:
+    async def append(seeds: str, command: str) -> None:
+        async with casty.DistributedActorSystem("127.0.0.1", 0, seeds.split(","), member=False) as system:
+            await (await system.lookup("appender", timeout=60)).ask(command, timeout=60)
+
+    save(LOG)
+    with dev("--reload") as run:
+        run.expect("CASTY_SEEDS=")
+        with pytest.raises(casty.CastyError, match="invalid literal"):
+            asyncio.run(append(run.screen.readline().strip(), "1.5"))
+        save(LOG.replace("int(command", "abs(command"))
+        assert "TypeError" in run.expect("n1 is not ready: it cannot apply the log", WAITING)
+        save(LOG.replace("int(command", "float(command"))
+        assert run.expect("all nodes run the new code").count("| applied 1.5") == 3
 
 
 @pytest.mark.slow

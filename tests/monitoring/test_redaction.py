@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from playwright.async_api import expect
 
-from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
+from casty import CommitUncertainError, DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
 from casty.monitoring.redaction import redact_status
 from casty.monitoring.report import HIDDEN
 from tests.cluster.harness import BOUND, node, until
@@ -95,6 +95,34 @@ async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -
         await system.wait_ready(BOUND)
         raft_host_of(system).applier.snapshotter.failure = repr(KeyError(KEY))
         await assert_key_needs_browsing(system, {"/status", "/cluster"})
+
+
+async def halt(system: DistributedActorSystem, text: str) -> None:
+    """Halt the apply callback of a single member with an exception that quotes `text`."""
+    system.set_apply_callback({}.__getitem__)
+    await system.wait_ready(BOUND)
+    with pytest.raises(CommitUncertainError):
+        await system.append_command(text)
+
+
+@pytest.mark.real_time
+async def test_the_exception_that_halted_a_member_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await halt(system, KEY)
+        await assert_key_needs_browsing(system, {"/readyz", "/status", "/cluster"})
+        port = await system.serve_http(0)
+        assert [(await get(port, path))[0] for path in ("/livez", "/readyz")] == [200, 503]
+
+
+@pytest.mark.real_time
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_page_shows_the_exception_of_a_halted_member_as_text(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await halt(system, "<b>bold</b>")
+        async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
+            await expect(page.locator("#alerts")).to_contain_text("KeyError('<b>bold</b>')")
+            await expect(page.locator("#alerts")).to_contain_text("--skip-entries")
 
 
 def test_redaction_hides_text_in_unknown_status_fields() -> None:
