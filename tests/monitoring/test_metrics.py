@@ -34,6 +34,7 @@ from casty.monitoring.metrics import METRICS
 from casty.testing import Cluster
 from tests.cluster.harness import until
 from tests.monitoring import scraping
+from tests.raft_host.harness import commit
 
 
 class Worker(Actor[Any]):
@@ -228,3 +229,22 @@ async def test_the_metrics_of_a_cluster_follow_its_faults(cluster: Cluster) -> N
     await cluster.kill("n1")
     await asyncio.sleep(5)
     assert (await cluster.run_on("n2", scrape_here))["raft_has_leader"] == 0
+
+
+@pytest.mark.extended
+async def test_a_slow_apply_callback_shows_in_the_metric_of_its_member(cluster: Cluster) -> None:
+    def setup(system: DistributedActorSystem) -> None:
+        async def apply(command: str) -> None:
+            await asyncio.sleep(0.4 if system.node_id == "n3" else 0)
+
+        system.set_apply_callback(apply)
+
+    async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
+        return scrape(Collector(system))
+
+    await cluster.start(3, setup)
+    await commit(cluster, "one")
+    await asyncio.sleep(1)
+    fast, slow = [await cluster.run_on(name, scrape_here) for name in ("n2", "n3")]
+    assert fast["apply_duration_seconds_count"] == slow["apply_duration_seconds_count"] == 1
+    assert fast["apply_duration_seconds_sum"] < 0.1 < 0.39 < slow["apply_duration_seconds_sum"]
