@@ -63,6 +63,15 @@ def test_scaling_restarts_no_pod() -> None:
     assert pods_of(render("replicas=1")) == pods_of(render("replicas=7"))
 
 
+def test_halted_members_keep_running_stay_reachable_and_can_be_updated() -> None:
+    """They are live but not ready. With OrderedReady, Kubernetes updates no pod until all are ready."""
+    objects = render()
+    (container,) = pods_of(objects)["StatefulSet/shop"]["spec"]["containers"]
+    assert {container[probe]["httpGet"]["path"] for probe in ("startupProbe", "livenessProbe")} == {"/livez"}
+    assert objects["Service/shop"]["spec"]["publishNotReadyAddresses"]
+    assert objects["StatefulSet/shop"]["spec"]["podManagementPolicy"] == "Parallel"
+
+
 def test_client_can_pin_its_image() -> None:
     pods = pods_of(render("image.repository=shop", "image.tag=2", "clients.web.image.tag=1"))
     images = {name: pod["spec"]["containers"][0]["image"] for name, pod in pods.items()}

@@ -9,6 +9,7 @@ metadata:
 spec:
   clusterIP: None
   # A pod is ready only after it has found the others, so its name must resolve before that.
+  # A halted member is not ready either, but still votes and serves replicated actors.
   publishNotReadyAddresses: true
   selector:
     {{- include "casty.selectorLabels" $member | nindent 4 }}

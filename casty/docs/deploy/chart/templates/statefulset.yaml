@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  # The first pod cannot become ready alone.
+  # The first pod cannot become ready alone. OrderedReady would also block a fix while members have halted.
   podManagementPolicy: Parallel
   {{- if not .Values.maintenance }}
   # A restarted pod may be the next leader, so wait until DNS caches have dropped its old address.
