@@ -102,7 +102,7 @@ async def test_an_actor_that_would_be_replaced_is_replaced(cluster: Cluster, kin
 
     system = await cluster.start(1, set_up_desks)
     desk = system.ref("distributed/1", Desk) if kind == "distributed" else await system.lookup(kind, Desk)
-    with pytest.raises(ActorFailedError, match="ApplyError"):
+    with pytest.raises(ActorFailedError, match="CommitUncertainError"):
         await desk.ask("bug")
     await asyncio.sleep(30)
     assert await desk.ask("count") == 1
@@ -198,13 +198,20 @@ async def test_a_rejection_by_the_apply_callback_reaches_the_asker(cluster: Clus
         await desk.ask("taken")
     with pytest.raises(SeatTakenError, match="taken"):
         await desk.ask(["free", "taken"])
-    with pytest.raises(ActorFailedError, match="KeyError"):
-        await desk.ask("bug")
     with expect_failure(ApplyError):
         await desk.send("taken")
-        assert await desk.ask("count") == 5
+        assert await desk.ask("count") == 4
     with pytest.raises(ApplyError):
         await cluster.run_on("n1", lambda system: system.append_command("taken"))
+
+
+async def test_an_actor_survives_its_calls_to_a_halted_log(cluster: Cluster) -> None:
+    """[ACTOR-138]"""
+    desk = (await cluster.start(1, set_up)).ref("desk", Desk, node="n1")
+    for seat in ("bug", "free"):
+        with pytest.raises(ActorFailedError, match="KeyError"):
+            await desk.ask(seat)
+    assert await desk.ask("count") == 3
 
 
 @pytest.mark.parametrize("name", ["append_command", "read_barrier", "is_leader", "leader_id"])
