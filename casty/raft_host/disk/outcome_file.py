@@ -2,7 +2,7 @@
 
 The file is a series of updates, each of which adds to the ones before it:
 
-    size of the body, u32 │ CRC-32, u32 │ body: three msgpack values: last, all gaps, further rejections
+    size of the body, u32 │ CRC-32, u32 │ body: four msgpack values: last, final, all gaps, further rejections
 
 Updates are appended without a sync, and reading stops at the first damaged one. A crash can therefore only
 shorten the record. The checksum also covers the format and the storage id, so a file that describes another log
@@ -108,7 +108,9 @@ class OutcomeFile:
         outcomes = self.outcomes
         if outcomes.rejected is not self._saved_list or self._size > self._rewrite_size:
             self._saved_count = self._size = 0
-        body = pack_values([outcomes.last, outcomes.gaps, outcomes.rejected[self._saved_count :]])
+        body = pack_values(
+            [outcomes.last, outcomes.final, outcomes.gaps, outcomes.rejected[self._saved_count :]]
+        )
         update = _HEADER.pack(len(body), crc32(body, self._seed)) + body
         writing = run_in_thread(self._write, self._path, update, self._size)
         writing.add_done_callback(partial(self._on_written, self._saving))
@@ -137,7 +139,7 @@ class OutcomeFile:
             body = data[start : start + size]
             if not body or crc32(body, self._seed) != checksum:
                 return
-            outcomes.last, gaps, rejected = unpack_values(body, 3)
+            outcomes.last, outcomes.final, gaps, rejected = unpack_values(body, 4)
             outcomes.gaps = [(after, last) for after, last in gaps]
             outcomes.rejected += rejected
             start += size + _HEADER.size
