@@ -97,7 +97,7 @@ class Configuration(NamedTuple):
 
     def is_only_voter(self, server: ServerId) -> bool:
         """Return whether `server` is the only one that counts toward a quorum."""
-        return {*self.voters, *self.outgoing} == {server}
+        return len(self.voters) <= 1 and {*self.voters, *self.outgoing} == {server}
 
 
 class EntryKind(StrEnum):

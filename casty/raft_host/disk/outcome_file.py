@@ -80,6 +80,11 @@ class OutcomeFile:
         self.outcomes.forget_from(last_index + 1)
         self._path = directory / FILE
 
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether some changes are not in the file yet."""
+        return self._unsaved is not None or self._saving is not None
+
     def flush(self) -> asyncio.Future[None] | None:
         """Write all changes now. Return a shared future for the end of that attempt, or None if none is due."""
         done = self._unsaved or self._saving

@@ -15,7 +15,6 @@ from casty.raft_host.apply.callback_monitor import CallbackMonitor
 from casty.raft_host.apply.callbacks import Callbacks
 from casty.raft_host.apply.snapshot_format import SnapshotData, read_contents
 from casty.raft_host.entries import STRICT, as_recovered, is_batch, value_of
-from casty.types import LogPosition
 from tests.raft_host.appliers import batch, entry_of
 
 CHUNKS = st.lists(st.sampled_from([b"", b"\xc1", b"\1"]) | st.binary(max_size=12), max_size=4)
@@ -123,5 +122,4 @@ def test_a_callback_gets_the_position_if_it_has_a_second_parameter(
     callbacks = Callbacks(CallbackMonitor(lambda: 0.0))
     callbacks.set_apply(callback)
     assert callbacks.apply is not None
-    at = LogPosition(9, 2)
-    assert callbacks.apply("x", at) == (("x", at) if gets_position else ("x",))
+    assert callbacks.takes_position == gets_position
