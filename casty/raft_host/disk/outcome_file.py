@@ -2,11 +2,11 @@
 
 The file is a series of updates, each of which adds to the ones before it:
 
-    size of the body, u32 │ CRC-32, u32 │ body: four msgpack values: last, final, all gaps, further rejections
+    size of the body, u32 │ CRC-32, u32 │ body: last, final, spoiled, all gaps, further rejections
 
-Updates are appended without a sync, and reading stops at the first damaged one. A crash can therefore only
-shorten the record. The checksum also covers the format and the storage id, so a file that describes another log
-reads as empty.
+The body is a series of msgpack values. The file is synced when more outcomes become final, which is about once
+a second, and at a shutdown. Reading stops at the first damaged update, so a crash can only shorten the record.
+The checksum also covers the format and the storage id, so a file that describes another log reads as empty.
 """
 
 from __future__ import annotations
@@ -65,6 +65,9 @@ class OutcomeFile:
         self._saved_list: list[int] | None = None
         """The list of rejections whose first `_saved_count` items are in the file. None forces a rewrite."""
         self._saved_count = 0
+        self._synced = 0, 0
+        """The values of `final` and `spoiled` at the last sync."""
+        self._is_closing = False
         self._size = 0
         self._rewrite_size = 0
 
@@ -93,6 +96,9 @@ class OutcomeFile:
 
     async def close(self) -> None:
         """Write the last changes, unless the disk hangs."""
+        self._is_closing = True
+        if self._size:
+            self._on_change()  # one more update syncs the earlier ones
         if (done := self.flush()) is not None:
             await asyncio.wait([done], timeout=CLOSE_SECONDS)
         self._timer.cancel()
@@ -113,11 +119,12 @@ class OutcomeFile:
         outcomes = self.outcomes
         if outcomes.rejected is not self._saved_list or self._size > self._rewrite_size:
             self._saved_count = self._size = 0
-        body = pack_values(
-            [outcomes.last, outcomes.final, outcomes.gaps, outcomes.rejected[self._saved_count :]]
-        )
+        indexes = outcomes.last, outcomes.final, outcomes.spoiled
+        body = pack_values([*indexes, outcomes.gaps, outcomes.rejected[self._saved_count :]])
         update = _HEADER.pack(len(body), crc32(body, self._seed)) + body
-        writing = run_in_thread(self._write, self._path, update, self._size)
+        must_sync = self._is_closing or self._synced != indexes[1:]
+        self._synced = indexes[1:]
+        writing = run_in_thread(self._write, self._path, update, self._size, must_sync)
         writing.add_done_callback(partial(self._on_written, self._saving))
         if not self._size:
             self._rewrite_size = len(update) + max(len(update), APPENDED_BYTES_MIN)
@@ -144,21 +151,22 @@ class OutcomeFile:
             body = data[start : start + size]
             if not body or crc32(body, self._seed) != checksum:
                 return
-            outcomes.last, outcomes.final, gaps, rejected = unpack_values(body, 4)
+            outcomes.last, outcomes.final, outcomes.spoiled, gaps, rejected = unpack_values(body, 5)
             outcomes.gaps = [(after, last) for after, last in gaps]
             outcomes.rejected += rejected
             start += size + _HEADER.size
 
-    def _write(self, path: Path, update: bytes, offset: int) -> None:
+    def _write(self, path: Path, update: bytes, offset: int, must_sync: bool) -> None:
         """Append an update at `offset`, or replace the file with it if that is 0."""
         disk = self._disk
         temporary = path.with_name(TEMPORARY_FILE)
         fd = disk.open(path) if offset else disk.create(temporary)
         try:
             disk.write(fd, update, offset)
-            if not offset:  # otherwise, a power cut after the rename could leave an empty file
+            if must_sync or not offset:  # a power cut after the rename could otherwise leave an empty file
                 disk.sync_data(fd)
         finally:
             disk.close(fd)
         if not offset:
             disk.rename(temporary, path)
+            disk.sync_directory(path.parent)
