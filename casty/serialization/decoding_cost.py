@@ -63,8 +63,11 @@ def decoding_cost(data: bytes, limit: int) -> int:
     Counting stops soon after `limit` is exceeded. For malformed data, the cost covers whatever a decoder could
     reach.
     """
-    if is_trivially_cheap(data):
-        return 0
+    return 0 if is_trivially_cheap(data) else exact_decoding_cost(data, limit)
+
+
+def exact_decoding_cost(data: bytes, limit: int) -> int:
+    """Return the decoding cost of `data`, even if it is trivially cheap. See `decoding_cost` for `limit`."""
     cost = 0
     parts: list[_Part] = [(0, len(data), 0, 0)]
     while parts and cost <= limit:

@@ -1,0 +1,114 @@
+"""Bounds the memory of the messages that peers have sent faster than this node's actors take them (ACTOR-5).
+
+A mailbox with the policy "wait" queues every message, because it cannot make a sender on another node wait.
+The messages over its limit are *excess*, and each is charged to the peer that sent it. When a peer, or all
+peers together, have too much, this node stops reading the connections that would add more. TCP then slows
+their senders. Nothing is dropped.
+"""
+
+from __future__ import annotations
+
+import contextvars
+from collections import Counter
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Final
+
+from casty.base import _protocol as p
+from casty.network.admission import VALUE_BYTES
+from casty.network.connection import Connection
+from casty.node.node import Node
+from casty.serialization.decoding_cost import exact_decoding_cost
+from casty.wire.frames import Frame
+
+PEER_BYTES_MAX = 64 << 20
+"""The excess at which this node stops reading from a peer."""
+
+TOTAL_BYTES_MAX = 256 << 20
+"""The excess of all peers together at which this node stops reading from each one that would add to it."""
+
+ENTRY_BYTES: Final = 512
+"""Approximate memory that a queued message needs in addition to its encoded size."""
+
+_FOR_ACTORS: Final = frozenset({p.ACTOR_MSG, p.ASK_REQ})
+
+
+class Excess:
+    """Counts each peer's excess, and defers the frames for which there is no room. `handle` gets them later."""
+
+    def __init__(self, node: Node, handle: Callable[[Connection, Frame], None]) -> None:
+        self.total = 0
+        """The excess of all peers, in bytes."""
+        self._node = node
+        self._handle = handle
+        self._by_peer = Counter[str]()
+        self._by_connection = Counter[Connection]()
+        self._by_actor = Counter[str]()
+        self._deferred: dict[Connection, Frame] = {}
+        """The next frame of each connection that is not being read. The connections take turns."""
+        self._is_resume_due = False
+        self._context = contextvars.copy_context()
+
+    def charge(self, connection: Connection, frame: Frame) -> Callable[[], None]:
+        """Count the message in the connection's current frame, and return the function that releases it."""
+        size = connection.payload_bytes + ENTRY_BYTES
+        if connection.is_limited:
+            # A few bytes can decode to many objects, even in a frame that admission control finds cheap.
+            size += VALUE_BYTES * exact_decoding_cost(frame.payload, PEER_BYTES_MAX // VALUE_BYTES)
+        self._add(connection, frame.name, size)
+        return partial(self._release, connection, frame.name, size)
+
+    def must_wait(self, connection: Connection, frame: Frame) -> bool:
+        """Return whether a limit is reached and the frame may add to the excess.
+
+        Only the connections that have excess wait, and the frames for an actor that has some. Other processes
+        with the same identity can thus still call other actors, but a new connection gains a flooder nothing.
+        """
+        if frame.type not in _FOR_ACTORS:
+            return False
+        if self.total < TOTAL_BYTES_MAX and self._by_peer[_peer_of(connection)] < PEER_BYTES_MAX:
+            return False
+        return connection in self._by_connection or frame.name in self._by_actor
+
+    def defer(self, connection: Connection, frame: Frame) -> None:
+        """Stop reading from a connection until there is room for `frame`."""
+        connection.defer(frame)
+        self._deferred[connection] = frame
+
+    def connection_ended(self, connection: Connection) -> None:
+        """Drop a closed connection's deferred frame. Its queued messages count until they are released."""
+        self._deferred.pop(connection, None)
+
+    def _add(self, connection: Connection, actor: str, size: int) -> None:
+        self.total += size
+        _count(self._by_peer, _peer_of(connection), size)
+        _count(self._by_connection, connection, size)
+        _count(self._by_actor, actor, size)
+
+    def _release(self, connection: Connection, actor: str, size: int) -> None:
+        self._add(connection, actor, -size)
+        if self._deferred and not self._is_resume_due:
+            self._is_resume_due = True
+            # An actor's task calls this. The socket would keep that actor's context variables for all reads.
+            self._node.loop.call_soon(self._resume, context=self._context)
+
+    def _resume(self) -> None:
+        self._is_resume_due = False
+        for connection, frame in list(self._deferred.items()):
+            if connection in self._deferred and not self.must_wait(connection, frame):
+                del self._deferred[connection]
+                connection.release()  # its next frames come in a later iteration
+                self._handle(connection, frame)
+
+
+def _peer_of(connection: Connection) -> str:
+    """Return whom a connection's excess is charged to. A limited peer can claim any node id."""
+    if connection.is_limited:
+        return connection.quota.identity
+    return f"node {connection.node_id}"
+
+
+def _count[K: Hashable](counter: Counter[K], key: K, size: int) -> None:
+    counter[key] += size
+    if not counter[key]:
+        del counter[key]
