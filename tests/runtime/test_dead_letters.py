@@ -54,3 +54,16 @@ async def test_an_ask_to_a_stopped_actor_is_not_a_dead_letter(system: ActorSyste
     with pytest.raises(ActorStoppedError, match="actor recorder has stopped"):
         await recorder.ask("list", timeout=None)
     assert system.dead_letter_count == 0
+
+
+async def test_without_a_hook_each_class_of_dead_letter_gets_one_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """[ACTOR-3]"""
+    async with ActorSystem() as system:
+        recorder = await system.spawn(Recorder, name="recorder")
+        await system.stop(recorder)
+        for message in ("a", "b", 1, "c"):
+            await recorder.send(message)
+    advice = "(actor recorder has stopped); pass on_dead_letter to see each one"
+    assert logged(caplog) == [f"dead letter for recorder: {kind} {advice}" for kind in ("str", "int")]

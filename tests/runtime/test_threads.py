@@ -114,3 +114,18 @@ async def test_a_thread_starts_timers_cancels_them_and_stops_the_actor() -> None
         await runner.send(begin)
         assert (await runner.terminated()).reason == "stopped"
     assert received == ["tick"]
+
+
+async def test_send_to_a_busy_actor_from_another_thread_raises(system: ActorSystem) -> None:
+    """[ACTOR-34]"""
+
+    class Busy(Actor[asyncio.Event]):
+        async def receive(self, msg: asyncio.Event, ctx: Context[asyncio.Event]) -> None:
+            await msg.wait()
+
+    busy = await system.spawn(Busy)
+    released = asyncio.Event()
+    await busy.send(released)
+    with pytest.raises(RuntimeError, match="outside the event loop and the thread"):
+        await asyncio.to_thread(asyncio.run, busy.send(released))
+    released.set()

@@ -1,0 +1,124 @@
+"""A shutdown lets queued work flow through the actors before it stops them (ACTOR-26)."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from casty import Actor, ActorSystem, Context
+from casty.dead_letters import DeadLetter
+from casty.testing import run
+
+
+class Stage(Actor[list[Any]]):
+    """Works on a message for some time, and passes it on along the route that it holds."""
+
+    def __init__(self, done: list[str], seconds: float = 0.1) -> None:
+        self.done = done
+        self.seconds = seconds
+
+    async def receive(self, route: list[Any], ctx: Context[list[Any]]) -> None:
+        await asyncio.sleep(self.seconds)
+        if route:
+            await route[0].send(route[1:])
+        else:
+            self.done.append("item")
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize("size", [None, 2], ids=["unbounded", "bounded"])
+def test_pipeline_is_emptied_in_any_order_of_spawning(order: tuple[int, ...], size: int | None) -> None:
+    """[ACTOR-26] Each item also returns to the first stage."""
+    done: list[str] = []
+
+    async def main() -> None:
+        async with ActorSystem(mailbox_size=size) as system:
+            stages = [await system.spawn(Stage, done) for _ in order]
+            first, second, third = (stages[number] for number in order)
+            for _ in range(20):
+                await first.send([second, third, first])
+
+    run(main)
+    assert len(done) == 20
+
+
+@pytest.mark.parametrize(("items", "seconds"), [(250, 0.1), (2, 12)], ids=["long backlog", "slow handler"])
+def test_backlog_may_take_most_of_the_timeout(items: int, seconds: float) -> None:
+    """[ACTOR-26]"""
+    done: list[str] = []
+
+    async def main() -> None:
+        async with ActorSystem(shutdown_timeout=30) as system:
+            first = await system.spawn(Stage, done, seconds)
+            rest = [await system.spawn(Stage, done, 0.01) for _ in range(3)]
+            for _ in range(items):
+                await first.send(rest)
+
+    run(main)
+    assert len(done) == items
+
+
+@pytest.mark.parametrize("source", ["itself", "its task", "a timer", "a partner"])
+def test_endless_work_does_not_hold_up_a_shutdown(source: str) -> None:
+    """[ACTOR-26]"""
+    stopped: list[str] = []
+    letters: list[DeadLetter] = []
+
+    class Loop(Actor[Any]):
+        async def receive(self, partner: Any, ctx: Context[Any]) -> None:
+            await asyncio.sleep(0.1)
+            match source:
+                case "itself":
+                    await ctx.self_ref.send(partner)
+                case "its task":
+                    await asyncio.gather(ctx.self_ref.send(partner))
+                case "a timer":
+                    ctx.send_after(0, partner)
+                case _:
+                    await partner.send(ctx.self_ref)
+
+        async def on_stop(self) -> None:
+            stopped.append(self.context.self_ref.address)
+
+    async def main() -> float:
+        async with ActorSystem(on_dead_letter=letters.append) as system:
+            older = await system.spawn(Loop, name="older")
+            await older.send(await system.spawn(Loop, name="newer"))
+            await asyncio.sleep(1.05)
+            began = now()
+        return now() - began
+
+    assert run(main) < (0.6 if source == "a partner" else 0.3)
+    assert stopped == ["newer", "older"]
+    assert len(letters) <= 1
+
+
+@pytest.mark.parametrize("timeout", [30, None])
+def test_handler_that_waits_for_another_actors_on_stop_is_released(timeout: float | None) -> None:
+    """[ACTOR-26]"""
+    notes: list[str] = []
+    released = asyncio.Event()
+
+    class Waiter(Actor[None]):
+        async def receive(self, msg: None, ctx: Context[None]) -> None:
+            await released.wait()
+            notes.append("released")
+
+        async def on_stop(self) -> None:
+            released.set()
+
+    async def main() -> None:
+        async with ActorSystem(shutdown_timeout=timeout) as system:
+            await (await system.spawn(Waiter)).send(None)
+            await system.spawn(Waiter)
+            await asyncio.sleep(1)
+
+    run(main)
+    assert notes == ["released"]
