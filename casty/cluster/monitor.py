@@ -9,7 +9,7 @@ from casty.base.text import shown
 from casty.cluster.traffic import read_traffic
 from casty.errors import CastyError, NotPermittedError
 from casty.raft_host.host import RaftHost
-from casty.remote.messaging import RemoteAsker
+from casty.remote.asker import RemoteAsker
 from casty.remote.service import Service
 from casty.runtime.context import MessageContext
 
