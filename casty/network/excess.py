@@ -4,6 +4,9 @@ A mailbox with the policy "wait" queues every message, because it cannot make a 
 The messages over its limit are *excess*, and each is charged to the peer that sent it. When a peer, or all
 peers together, have too much, this node stops reading the connections that would add more. TCP then slows
 their senders. Nothing is dropped.
+
+A mailbox that rejects messages has no excess. When a burst has filled it before its actor could run, the frames
+for it wait for the next iteration of the event loop, as a local sender does (ACTOR-4).
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ class Excess:
     def __init__(self, node: Node, handle: Callable[[Connection, Frame], None]) -> None:
         self.total = 0
         """The excess of all peers, in bytes."""
+        self.awaiting_turn: set[str] = set()
+        """The actors whose frames wait for the next iteration of the event loop."""
         self._node = node
         self._handle = handle
         self._by_peer = Counter[str]()
@@ -59,13 +64,15 @@ class Excess:
         return partial(self._release, connection, frame.name, size)
 
     def must_wait(self, connection: Connection, frame: Frame) -> bool:
-        """Return whether a limit is reached and the frame may add to the excess.
+        """Return whether a frame's actor awaits its turn, or a limit is reached and the frame may add excess.
 
         Only the connections that have excess wait, and the frames for an actor that has some. Other processes
         with the same identity can thus still call other actors, but a new connection gains a flooder nothing.
         """
         if frame.type not in _FOR_ACTORS:
             return False
+        if frame.name in self.awaiting_turn:
+            return True
         if self.total < TOTAL_BYTES_MAX and self._by_peer[_peer_of(connection)] < PEER_BYTES_MAX:
             return False
         return connection in self._by_connection or frame.name in self._by_actor
@@ -74,6 +81,15 @@ class Excess:
         """Stop reading from a connection until there is room for `frame`."""
         connection.defer(frame)
         self._deferred[connection] = frame
+
+    def await_turn(self, actor: str) -> None:
+        """Defer the frames for an actor, on all connections, until it has had the chance to run."""
+        self.awaiting_turn.add(actor)
+        self._node.loop.call_soon(self._end_turn, actor, context=self._context)
+
+    def _end_turn(self, actor: str) -> None:
+        self.awaiting_turn.discard(actor)
+        self._resume()
 
     def connection_ended(self, connection: Connection) -> None:
         """Drop a closed connection's deferred frame. Its queued messages count until they are released."""
