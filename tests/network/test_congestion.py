@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 
 import pytest
@@ -93,17 +94,17 @@ async def test_blocked_senders_are_released_when_a_stalled_peer_disconnects() ->
 async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """MSG-10: After `STALL_SECONDS`, messages become dead letters until the peer reads again."""
+    """MSG-10: After `STALL_SECONDS`, sends and asks raise until the peer reads again."""
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
     async with dialling(on_dead_letter=letters.append) as (a, peer, _):
         peer.stop_reading()
         ref = a.ref("x", node="peer")
-        await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
-        assert len(letters) == 2
-        assert letters[0].reason == "node peer reads too slowly: it has read nothing for 10 s"
-        await within(ref.send("at once"))
-        assert len(letters) == 3
+        sends = [ref.send(bytes(15 << 20)) for _ in range(3)]
+        outcomes = await within(asyncio.gather(*sends, return_exceptions=True))
+        assert [type(outcome) for outcome in outcomes] == [type(None), NotSentError, NotSentError]
+        with pytest.raises(NotSentError, match="it has read nothing for 10 s; str was not sent to actor x"):
+            await within(ref.send("at once"))
         with pytest.raises(NodeUnreachableError, match=r"has read nothing for 10 s; actor x was not asked"):
             await within(ref.ask(1))
         peer.resume_reading()
@@ -113,7 +114,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         await ref.send("it reads again")
         assert len((await first).payload) == 15 << 20
         assert (await peer.next()).payload == "it reads again"
-        assert len(letters) == 3
+        assert not letters
 
 
 @pytest.mark.parametrize(
@@ -141,7 +142,8 @@ async def test_senders_keep_waiting_while_the_peer_confirms_what_was_sent(
             await asyncio.sleep(1)
         assert waiting.done() is not is_progress
         peer.close()
-        await waiting
+        with contextlib.nullcontext() if is_progress else pytest.raises(NotSentError):
+            await waiting
 
 
 async def test_senders_keep_waiting_while_the_replies_of_the_peer_arrive() -> None:
@@ -239,7 +241,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
     ):
         ref = a.ref("x", node="peer")
         waiting = [await until_it_waits(ref.send(number)) for number in range(3)]
-        wake_senders = messaging_of(a)._wake_senders
+        wake_senders = messaging_of(a).routes.wake_senders
 
         def newcomer() -> None:
             wake_senders()
@@ -247,7 +249,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
 
         newcomer()  # as after a failed dial to some other node
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(messaging_of(a)), "_wake_senders", lambda self: newcomer())
+            patch.setattr(type(messaging_of(a).routes), "wake_senders", lambda self: newcomer())
             peer = await listener.greeted()
             await until(lambda: len(waiting) > 4)
         assert [(await peer.next()).payload for _ in range(5)] == list(range(5))

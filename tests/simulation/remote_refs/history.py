@@ -39,8 +39,6 @@ class History:
     """What is compared between the runs. The other fields explain differences, or report a broken run."""
     canceled_scripts: set[int] = field(default_factory=set[int])
     """The scripts whose caller canceled its ask."""
-    rejected: set[tuple[int, int]] = field(default_factory=set[tuple[int, int]])
-    """The burst and number of each message of a burst that became a dead letter."""
     stop_times: dict[str, list[float]] = field(default_factory=dict[str, list[float]])
     """When each actor stopped, in time units."""
     unexpected_errors: list[str] = field(default_factory=list[str])
