@@ -1,9 +1,9 @@
 """Keeps a node's calls to distributed actors in order while they move to another node (ACTOR-111). No I/O.
 
-Actors move in groups, called shards. Once a node has begun to give up a shard, it refuses every later call to
-it. The refused calls are therefore the last ones that were sent, and resending them to the new owner in their
-original order preserves the order for every actor. This requires knowing all of them, so a paused queue does
-not resume while any call is in flight.
+Actors move in groups, called shards. Once a node has refused a call to a shard, it refuses every later one,
+until the caller has asked again whether the shard is open. The refused calls are therefore the last ones that
+were sent, and resending them in their original order preserves the order for every actor. This requires knowing
+all of them, so a paused queue does not switch to another route while any call is in flight.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ class ShardCallQueue[W]:
     as a future, through which a waiting call is woken.
     """
 
-    __slots__ = ("_waiting", "in_flight", "route")
+    __slots__ = ("_last_route", "_waiting", "in_flight", "route")
 
     def __init__(self) -> None:
         self.route: Route | None = None
         """Where calls go, or None while the queue is paused."""
         self.in_flight = 0
         """The number of calls that were sent and have no outcome yet."""
+        self._last_route: Route | None = None
         self._waiting: dict[int, W] = {}
 
     @property
@@ -41,9 +42,16 @@ class ShardCallQueue[W]:
         return bool(self._waiting)
 
     @property
-    def may_resume(self) -> bool:
-        """Whether the queue is paused and has no calls in flight, so resuming it cannot reorder calls."""
-        return self.route is None and self.in_flight == 0
+    def is_paused(self) -> bool:
+        return self.route is None
+
+    def may_resume(self, route: Route) -> bool:
+        """Return whether resuming the paused queue on `route` cannot reorder calls.
+
+        On the route of the calls in flight, any refusal arrives before the owner says that the shard is open.
+        Waiting for those calls too would let one hung actor block every key of a reopened shard.
+        """
+        return self.in_flight == 0 or route == self._last_route
 
     def route_for_new_call(self) -> Route | None:
         """Return the route for a new call, or None if the call must wait, perhaps behind earlier ones."""
@@ -56,7 +64,7 @@ class ShardCallQueue[W]:
 
         Call this once the node at `route` has confirmed that it accepts calls for the shard.
         """
-        self.route = route
+        self.route = self._last_route = route
 
     def pause(self) -> None:
         """Hold back further calls, because one was refused or the shard has moved."""

@@ -10,6 +10,9 @@ from casty.replicated.protocol.shard_table import ShardTable
 STOPPING_MAX: Final = 200
 """No further shard is closed while this many actors are stopping, so that their hooks do not queue up."""
 
+REOPEN_SECONDS: Final = 5.0
+"""Stands in for the `stop_timeout` of a class that has none, when a host that stays waits for a move."""
+
 
 class ShardLoad(Protocol):
     """How busy the distributed actors of one shard are. `Shard` implements and documents these properties."""
@@ -59,6 +62,15 @@ def seconds_to_stay_open(stop_timeout: float | None, seconds_left: float | None)
     if seconds_left is None:
         return stop_timeout
     return max(0.0, min(stop_timeout, (seconds_left - stop_timeout) / 2))
+
+
+def seconds_to_reopen(stop_timeout: float | None, reopen_count: int) -> float:
+    """Return how long a host that stays keeps a shard closed while its actors make no progress in stopping.
+
+    The time doubles with each attempt. Otherwise, actors that are slow but not hung would be restarted again
+    and again, and would never move.
+    """
+    return (stop_timeout or REOPEN_SECONDS) * 2.0**reopen_count
 
 
 def _is_not_worth_waiting_for(shard: ShardLoad) -> bool:

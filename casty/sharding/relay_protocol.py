@@ -70,7 +70,7 @@ class RelayRequest(NamedTuple):
     operation: Literal["ask", "send"]
     address: str
     timeout_ms: int | None
-    """How long the member may try, or None for no limit.
+    """How long the member may try, or None for no limit while the shard has a connected owner.
 
     This is not the timeout of the ask that carries the request, because the client wants an answer after this
     time too: only the member knows whether the message was sent.

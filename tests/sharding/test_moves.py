@@ -205,7 +205,7 @@ async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
 ) -> None:
     """[ACTOR-112] A stopping host cancels a handler that exceeds `stop_timeout`, and logs one error.
 
-    The asks queued behind it go to the new instance, and the sends become dead letters.
+    The asks and sends queued behind it go to the new instance.
     """
     monkeypatch.setattr(Room, "stop_timeout", 8.0)
     journal = Journal()
@@ -222,10 +222,10 @@ async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
     assert (finished, moved) == (1, 4)
     assert isinstance(cancelled, CastyError)
     assert cancelled.effect == "maybe"
-    assert [letter.message for letter in letters] == [Note(3)]
-    assert journal.notes["a"] == [1, 4]
+    assert letters == []
+    assert journal.notes["a"] == [1, 3, 4]
     (error,) = errors_in(caplog)
-    assert "handlers cancelled: 1, sends discarded: 1" in error
+    assert "handlers cancelled: 1, sends discarded: 0" in error
 
 
 async def test_the_shutdown_timeout_limits_a_handover(

@@ -229,11 +229,12 @@ def late_refusals(world: World) -> None:
 def stuck_room(world: World) -> None:
     """Shut down the host of a room that is stuck in a message handler (ACTOR-112).
 
-    An `ask` that waits in that room's mailbox must be answered by the room's next instance.
+    The room's next instance must handle the `send` and answer the `ask` that wait in its mailbox.
     """
     _wait_until_healthy(world)
     key, host = _running_room(world, world.clients)
     caller = world.programs[_other_client(world, host)]
+    first = len(world.rooms.calls)
     caller.start_task(room_clients.send(caller, key, seconds=3600.0))
     caller.start_task(room_clients.send(caller, key))
     behind = caller.start_task(room_clients.ask(caller, key))
@@ -242,6 +243,8 @@ def stuck_room(world: World) -> None:
     seconds = STOP_TIMEOUT + max(HOOK_SECONDS) + START_SECONDS
     if not world.wait(seconds, behind.done) or behind.exception():
         world.fail("the asks behind a stuck handler move", f"the ask to {key} is {behind}")
+    if lost := [call for call in world.rooms.calls[first:] if call.key == key and call.handler is None]:
+        world.fail("the sends behind a stuck handler move", f"{lost[0]}: {lost[0].failure}")
 
 
 # ----------------------------------------------------------------------------------------------------- failures

@@ -33,6 +33,9 @@ JOB_SECONDS: Final = (0, 0.05, 0.5, 3)
 REPLY_FACTOR: Final = 4
 """How many times larger a reply is than its request, so that replies queue up on a slow link."""
 
+HANG: Final = b"hang"
+"""The payload that makes the handler of a distributed actor run until it is cancelled."""
+
 SENDS_FROM_ON_STOP: Final = 3
 """How many messages of each kind a node's named actor sends from `on_stop`."""
 
@@ -110,6 +113,12 @@ class DistributedReceiver(Receiver):
     def __init__(self, key: str, lease: Lease, *, application: Application) -> None:
         super().__init__(application)
 
+    async def receive(self, msg: Message, ctx: Context[Message]) -> None:
+        await super().receive(msg, ctx)
+        if msg.payload == HANG:
+            self._application.history.hung_hosts.append(self._application.name)
+            await asyncio.Event().wait()
+
 
 class NamedReceiver(Receiver):
     """The ordinary actor on each node. It also sends messages from `on_stop`."""
@@ -155,7 +164,11 @@ class Application:
             self._singleton = system.singleton("singleton", lambda lease: Receiver(self))
             system.set_apply_callback(self.applied_commands.append)
         if self.name in self.plan.hosts:
-            system.distribute("room", partial(DistributedReceiver, application=self))
+
+            class PlannedRoom(DistributedReceiver):
+                mailbox = self.plan.mailbox if self.plan.mailbox.when_full == "wait" else None
+
+            system.distribute("room", partial(PlannedRoom, application=self))
 
     async def _work(self, job: Work, ctx: JobContext) -> None:
         await asyncio.sleep(self._random.choice(JOB_SECONDS))

@@ -34,6 +34,7 @@ EXPECTED_ERRORS: Final = (
     SystemStoppedError,
 )
 UNCONFIRMED_MESSAGES: Final = re.compile(r"closed before that node confirmed the last ([\d,]+) messages? sent")
+ONE_HANDLER_CANCELLED: Final = "(saves cancelled in on_stop: 0, handlers cancelled: 1, sends discarded: 0)"
 UNCONFIRMED_JOBS: Final = "this worker stopped before the cluster confirmed"
 FULL_MAILBOX: Final = "is losing messages: its mailbox is full"
 
@@ -46,6 +47,7 @@ def find_violations(history: History) -> list[str]:
     checks = (
         check_losses_are_reported,
         check_messages_arrive,
+        check_hosts_discard_nothing,
         check_asks_succeed,
         check_cluster_calls_succeed,
         check_replies_arrive,
@@ -116,6 +118,14 @@ def _may_not_know_of_restart(history: History, call: Call) -> bool:
         if is_opposite and is_from_new_run and other.handled_at <= call.began_at:
             return False
     return True
+
+
+def check_hosts_discard_nothing(history: History) -> Iterator[str]:
+    """A send that a distributed actor's host has accepted is handled, there or on the next host."""
+    for call in history.calls:
+        # Only a host's dead letter names a node.
+        if call.traffic.target == "distributed" and call.dead_letter and call.dead_letter.node_id is not None:
+            yield f"discarded by its host: {call}"
 
 
 def check_asks_succeed(history: History) -> Iterator[str]:
@@ -245,7 +255,9 @@ def check_progress(history: History) -> Iterator[str]:
 
 
 def check_no_error_is_logged(history: History) -> Iterator[str]:
-    """No task or hook fails in the background."""
+    """No task or hook fails in the background. Only the handler that hangs on purpose is cancelled."""
     for line in history.log:
+        if line.node in history.hung_hosts and ONE_HANDLER_CANCELLED in line.text:
+            continue
         if line.level >= logging.ERROR:
             yield f"an error in the log of {line.node}: {line.text}"

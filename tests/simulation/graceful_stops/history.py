@@ -107,6 +107,8 @@ class History(logging.Handler):
         self.stops: list[Stop] = []
         self.finished_jobs = Counter[FinishedJob]()
         """The number of times that each job's handler has run to its end."""
+        self.hung_hosts: list[str] = []
+        """The nodes on which the handler of a distributed actor has hung on purpose."""
         self.log: list[LogLine] = []
         self._clock = clock
         self._positions = itertools.count()

@@ -58,6 +58,7 @@ class Traffic(NamedTuple):
 
 REMOTE_SEND: Final = Traffic("remote", "send")
 REMOTE_ASK: Final = Traffic("remote", "ask")
+DISTRIBUTED_SEND: Final = Traffic("distributed", "send")
 ALL_TRAFFIC: Final = (
     Traffic("local", "send"),
     Traffic("local", "ask"),
@@ -67,7 +68,7 @@ ALL_TRAFFIC: Final = (
     Traffic("remote", "watch"),
     Traffic("singleton", "send"),
     Traffic("singleton", "ask"),
-    Traffic("distributed", "send"),
+    DISTRIBUTED_SEND,
     Traffic("distributed", "ask"),
     Traffic("replicated", "send"),
     Traffic("replicated", "ask"),
@@ -83,7 +84,10 @@ class Plan:
     network: Quality
     traffic: list[Traffic]
     mailbox: Mailbox
-    """The mailbox of each node's named actor, which receives the local and remote traffic."""
+    """The mailbox of each node's named actor, which receives the local and remote traffic.
+
+    The distributed actors have it too if its policy is "wait".
+    """
     handlers: Literal["return", "compute", "sleep"]
     """How the handlers of ordinary and distributed actors spend their time."""
     payload_bytes: tuple[int, ...]
