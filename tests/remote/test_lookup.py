@@ -6,9 +6,11 @@ import asyncio
 
 import pytest
 
-from casty import ActorNotFoundError
+from casty import ActorNotFoundError, NotSentError
 from casty.base import _protocol as p
 from casty.remote.lookup import GRACE
+from casty.testing import Cluster
+from casty.testing.sim.network import Quality
 from tests.cluster.actors import Counter, Echo
 from tests.cluster.harness import client, free_port, meshed, pair, until, within
 from tests.network.inside import mesh_of, routes_of
@@ -41,6 +43,43 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
             await within(b.lookup("\ud800", timeout=None))
         assert len(messaging_of(b).lookups.requests) == 0
         assert not messaging_of(b).lookups.open
+
+
+async def test_lookup_names_the_nodes_that_have_not_answered(virtual_time: None) -> None:
+    """[ACTOR-32] A node that pauses may have the actor, so the error must not claim that there is none."""
+    nodes = Cluster()
+    system = await nodes.start(3)
+    await nodes.run_on("n2", lambda member: member.spawn(Counter, name="x"))
+    nodes.pause("n2")
+    with pytest.raises(NotSentError, match="node n2 has not answered the lookup of 'x' in 1 s"):
+        await system.lookup("x", timeout=1)
+    nodes.pause("n3")
+    with pytest.raises(NotSentError, match="the nodes n2, n3 have not answered"):
+        await system.lookup("x", timeout=1)
+    nodes.resume("n2")
+    nodes.resume("n3")
+    assert (await system.lookup("x")).node_id == "n2"
+
+
+async def test_an_answer_counts_although_a_later_request_is_still_in_flight(virtual_time: None) -> None:
+    """[ACTOR-32] On a slow link, some repeated request is nearly always unanswered at the timeout."""
+    nodes = Cluster()
+    system = await nodes.start(1)
+    nodes.computers.network.quality = Quality(latency=(0.3, 0.3))
+    for timeout in (0.8, 1.0, 1.3, 2.0):
+        with pytest.raises(ActorNotFoundError, match="there is no actor named 'x' here or on n1"):
+            await system.lookup("x", timeout=timeout)
+
+
+async def test_a_burst_of_lookups_finds_actors_that_appear_meanwhile() -> None:
+    """[ACTOR-32] The lookups share one timer, which must repeat each of them, whenever it began."""
+    async with pair() as (a, b):
+        lookups = []
+        for number in range(200):
+            lookups.append(asyncio.create_task(b.lookup(f"s{number}", timeout=20)))
+            await asyncio.sleep(0.003)
+        refs = [await a.spawn(Counter, name=f"s{number}") for number in range(200)]
+        assert await asyncio.gather(*lookups) == refs
 
 
 async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
