@@ -10,13 +10,23 @@ from pathlib import Path
 
 import pytest
 
-from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, ReplicatedActor, ReplicatedContext
+from casty import (
+    ActorNotFoundError,
+    DistributedActorSystem,
+    Done,
+    Failed,
+    Job,
+    JobHandle,
+    ReplicatedActor,
+    ReplicatedContext,
+)
 from casty.base import platform
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.admin.status import fetch_report, format_report
 from casty.raft.types import NodeId, Snapshot
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.storage.files import FileStorage
+from tests.cluster.actors import Echo
 
 DATA = Path("/data")
 
@@ -144,6 +154,23 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
         await system.resume_actors()
         await asyncio.sleep(1)
     assert sorted(causes) == ["job", "open", "sent message", "timer"]
+
+
+async def test_a_restored_cluster_runs_no_singleton_until_it_is_resumed(virtual_time, caplog):
+    """[ACTOR-53], [ACTOR-90]: An operator's pause, in contrast, does not hold a singleton back."""
+    async with running() as system:
+        await system.singleton("cleanup", lambda lease: Echo()).ask("before the backup")
+        assert await system.create_snapshot()
+    await asyncio.to_thread(restore, *await asyncio.to_thread(back_up))
+    async with running() as system:
+        cleanup = system.singleton("cleanup", lambda lease: Echo())
+        with pytest.raises(ActorNotFoundError):
+            await cleanup.ask("too early", timeout=60)
+        assert "singleton cleanup does not start on node n1, because the cluster was restored" in caplog.text
+        await system.resume_actors()
+        assert await cleanup.ask("resumed", timeout=1) == "resumed"
+        await pause(system, "")
+        assert await system.singleton("other", lambda lease: Echo()).ask("paused") == "paused"
 
 
 @pytest.mark.extended
