@@ -19,6 +19,7 @@ from casty import (
     SerializationError,
     UnusableStorageError,
 )
+from casty.base import _protocol as p
 from casty.testing import Cluster
 from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
@@ -293,3 +294,23 @@ async def test_a_node_does_not_start_under_another_id_than_its_refs_have(tmp_pat
         pass
     with pytest.raises(UnusableStorageError, match="owner"):
         await within(late.serve())
+
+
+async def test_a_send_waits_once_for_a_node_whose_ref_arrived_before_it_connected() -> None:
+    """[ACTOR-136] A ref to a node that never connects does not delay its senders again."""
+    loop = asyncio.get_running_loop()
+    async with pair() as (a, b):
+        await b.spawn(Echo, name="echo")
+        refs = [b.ref("keeper", node=name) for name in ("late", "gone")]
+        late, gone = await a.ref("echo", node="b").ask(refs)
+        sending = asyncio.create_task(late.send("first"))
+        await asyncio.sleep(1)
+        assert not sending.done()
+        async with peer_of(a, "late", address=f"127.0.0.1:{free_port()}") as peer:
+            assert (await peer.next_of(p.ACTOR_MSG)).payload == "first"
+        await asyncio.sleep(5)
+        gone = await a.ref("echo", node="b").ask(gone)
+        began = loop.time()
+        await gone.send("lost")
+        assert loop.time() - began < 0.1
+        assert a.dead_letter_count == 1
