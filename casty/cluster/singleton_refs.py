@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Any, Final
 
 from casty.actor import ActorRef, Terminated
@@ -52,7 +53,7 @@ WATCH_SECONDS: Final = 2.0
 """How long a watch searches for an instance, before it reports that there is none."""
 
 DRAIN_SECONDS: Final = 2.0
-"""How long a node that shuts down waits for an instance to take its sends."""
+"""How long a node that shuts down waits for an instance to take its sends, if none is moving."""
 
 POLL_SECONDS: Final = 0.05
 
@@ -87,10 +88,11 @@ class SingletonRef[M](ActorRef[M]):
 
     async def terminated(self) -> Terminated:
         """Wait until the current instance of the singleton has stopped."""
+        return replace(await self._watch(None), ref=self)
+
+    async def _watch(self, watcher: object) -> Terminated:
         event = await self._routes.to(self.address).terminated()
-        if event is None:
-            return Terminated(self, "unknown", self._routes.describe_absence(self.address))
-        return replace(event, ref=self)
+        return event or Terminated(self, "unknown", self._routes.describe_absence(self.address))
 
     def __str__(self) -> str:
         return self.address if self.node_id == LEASE_HOLDER else super().__str__()
@@ -210,15 +212,23 @@ class SingletonRoutes:
             if route.is_idle:
                 del self._routes[name]
 
-    async def drain(self) -> None:
-        """Give the waiting sends a moment to reach an instance, unless no node stays that could run one."""
+    async def drain(self, seconds: float | None) -> None:
+        """Give the waiting sends time to reach an instance, unless no node stays that could run one.
+
+        While another member is shutting down, and so may be about to release a singleton, that time is
+        extended for up to `seconds`.
+        """
         mesh = self.remote.mesh
-        with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS):
-                while any(route.has_sends for route in self._routes.values()) and any(
-                    each.boot_id not in mesh.leaving for each in mesh.routes.to_all("actor", MEMBER)
-                ):
-                    await asyncio.sleep(POLL_SECONDS)
+        loop = self.node.loop
+        latest = inf if seconds is None else loop.time() + seconds
+        deadline = loop.time() + DRAIN_SECONDS
+        while loop.time() < deadline and any(route.has_sends for route in self._routes.values()):
+            are_leaving = [each.boot_id in mesh.leaving for each in mesh.routes.to_all("actor", MEMBER)]
+            if all(are_leaving):
+                return
+            if any(are_leaving):
+                deadline = max(deadline, min(loop.time() + DRAIN_SECONDS, latest))
+            await asyncio.sleep(POLL_SECONDS)
 
     def abort(self) -> None:
         """Give up on all waiting calls, because this node has shut down or failed."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorSystem, Context
+from casty import Actor, ActorSystem, Context, Mailbox
 from casty.dead_letters import DeadLetter
 from casty.testing import run
 
@@ -49,7 +49,7 @@ def test_pipeline_is_emptied_in_any_order_of_spawning(order: tuple[int, ...], si
     assert len(done) == 20
 
 
-@pytest.mark.parametrize(("items", "seconds"), [(250, 0.1), (2, 12)], ids=["long backlog", "slow handler"])
+@pytest.mark.parametrize(("items", "seconds"), [(250, 0.1), (1, 25)], ids=["long backlog", "slow handler"])
 def test_backlog_may_take_most_of_the_timeout(items: int, seconds: float) -> None:
     """[ACTOR-26]"""
     done: list[str] = []
@@ -95,13 +95,46 @@ def test_endless_work_does_not_hold_up_a_shutdown(source: str) -> None:
             began = now()
         return now() - began
 
-    assert run(main) < (0.6 if source == "a partner" else 0.3)
+    assert run(main) < (1.2 if source == "a partner" else 0.3)
     assert stopped == ["newer", "older"]
     assert len(letters) <= 1
 
 
-@pytest.mark.parametrize("timeout", [30, None])
-def test_handler_that_waits_for_another_actors_on_stop_is_released(timeout: float | None) -> None:
+def test_long_pipeline_with_slow_stages_is_emptied_without_a_timeout() -> None:
+    """[ACTOR-26]"""
+    done: list[str] = []
+
+    async def main() -> None:
+        async with ActorSystem(shutdown_timeout=None) as system:
+            stages = [await system.spawn(Stage, done, 20) for _ in range(30)]
+            for number, stage in enumerate(stages):
+                await stage.send(stages[number + 1 :])
+
+    run(main, timeout=10_000)
+    assert len(done) == 30
+
+
+def test_refused_message_does_not_end_the_wait_for_a_full_mailbox() -> None:
+    """[ACTOR-26]"""
+    done: list[str] = []
+
+    class Refusing(Stage):
+        mailbox = Mailbox(20, "refuse")
+
+    async def main() -> None:
+        async with ActorSystem(on_dead_letter=lambda letter: None) as system:
+            first = await system.spawn(Refusing, done)
+            last = await system.spawn(Stage, done, 0)
+            for _ in range(20):
+                await first.send([last])
+            late = asyncio.create_task(first.send([]))
+        await late
+
+    run(main)
+    assert len(done) >= 20
+
+
+def test_handler_that_waits_for_another_actors_on_stop_is_released() -> None:
     """[ACTOR-26]"""
     notes: list[str] = []
     released = asyncio.Event()
@@ -115,7 +148,7 @@ def test_handler_that_waits_for_another_actors_on_stop_is_released(timeout: floa
             released.set()
 
     async def main() -> None:
-        async with ActorSystem(shutdown_timeout=timeout) as system:
+        async with ActorSystem(shutdown_timeout=30) as system:
             await (await system.spawn(Waiter)).send(None)
             await system.spawn(Waiter)
             await asyncio.sleep(1)

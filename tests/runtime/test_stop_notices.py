@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorRef, ActorSystem, Context, Terminated
+from casty import Actor, ActorRef, ActorSystem, Context, DistributedActorSystem, Terminated
 from casty.testing import Cluster, run
 
 each_hook = pytest.mark.parametrize("hook", ["on_terminated", "on_child_stopped"])
@@ -113,3 +113,35 @@ async def test_hook_follows_the_results_from_another_node_unless_the_actor_is_ca
     await worker.send((collector, [1, 2, 3]))
     await asyncio.sleep(5)
     assert seen == expected
+
+
+class Keyed(Worker):
+    def __init__(self, key_or_lease: object) -> None:
+        pass
+
+
+@pytest.mark.parametrize("kind", ["distributed", "singleton"])
+@pytest.mark.parametrize("watcher", ["n1", "outsider"])
+async def test_hook_follows_the_results_of_an_actor_that_can_move(
+    cluster: Cluster, kind: str, watcher: str
+) -> None:
+    """[ACTOR-47]"""
+    seen: list[object] = []
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.distribute("distributed", Keyed)
+        system.singleton("singleton", Keyed)
+
+    async def watch(system: DistributedActorSystem) -> None:
+        collector = await system.spawn(Collector, seen)
+        worker = (
+            system.ref("distributed/1", Keyed) if kind == "distributed" else await system.lookup(kind, Keyed)
+        )
+        await collector.ask(worker)
+        await asyncio.sleep(1)
+        await worker.send((collector, [1, 2, 3]))
+        await asyncio.sleep(5)
+
+    outsider = await cluster.start(1, setup)
+    await (watch(outsider) if watcher == "outsider" else cluster.run_on(watcher, watch))
+    assert seen == [1, 2, 3, "end"]

@@ -1,0 +1,52 @@
+"""A node that shuts down keeps its sends until an actor that is moving can take them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty import Actor, ActorRef, Context, DistributedActorSystem
+from casty.testing import Cluster
+
+
+@pytest.mark.parametrize("kind", ["distributed", "singleton"])
+async def test_sender_that_shuts_down_waits_for_a_graceful_move(cluster: Cluster, kind: str) -> None:
+    """[ACTOR-54] [ACTOR-111]"""
+    handled: list[tuple[str | None, int]] = []
+
+    class SlowToSave(Actor[int]):
+        stop_timeout = 20
+
+        def __init__(self, key_or_lease: object) -> None:
+            pass
+
+        async def receive(self, msg: int, ctx: Context[int]) -> None:
+            handled.append((ctx.system.node_id, msg))
+
+        async def on_stop(self) -> None:
+            await asyncio.sleep(8)
+
+    def setup(system: DistributedActorSystem) -> None:
+        if kind == "distributed":
+            system.distribute("saver", SlowToSave)
+        else:
+            system.singleton("saver", SlowToSave)
+
+    async def send(system: DistributedActorSystem, number: int) -> None:
+        ref = system.ref("saver/1", SlowToSave) if kind == "distributed" else refs.get(0)
+        refs[0] = ref or await system.lookup("saver", SlowToSave)
+        await refs[0].send(number)
+
+    refs: dict[int, ActorRef[int]] = {}
+    await cluster.start(3, setup, shutdown_timeout=60)
+    sender = await cluster.add_node(shutdown_timeout=60)
+    await cluster.run_on(sender, lambda system: send(system, 0))
+    await asyncio.sleep(2)
+    stopping = asyncio.create_task(cluster.stop(handled[0][0]))
+    await asyncio.sleep(1)
+    await cluster.run_on(sender, lambda system: send(system, 1))
+    await cluster.stop(sender)
+    await stopping
+    await asyncio.sleep(1)
+    assert [number for _, number in handled] == [0, 1]
