@@ -18,7 +18,7 @@ async def test_sender_that_shuts_down_waits_for_a_graceful_move(cluster: Cluster
     class SlowToSave(Actor[int]):
         stop_timeout = 20
 
-        def __init__(self, key_or_lease: object) -> None:
+        def __init__(self, *arguments: object) -> None:
             pass
 
         async def receive(self, msg: int, ctx: Context[int]) -> None:

@@ -116,7 +116,7 @@ async def test_hook_follows_the_results_from_another_node_unless_the_actor_is_ca
 
 
 class Keyed(Worker):
-    def __init__(self, key_or_lease: object) -> None:
+    def __init__(self, *arguments: object) -> None:
         pass
 
 

@@ -78,6 +78,9 @@ class Interpreter(Actor[RunScript]):
         self.history = environment.history
         self.name = name
         self.unanswered: list[Context[RunScript]] = []
+        self.recent_hooks: list[Key] = []
+        """The calls of `on_terminated` since this actor was last idle."""
+        self.busy_until = 0.0
 
     async def on_start(self) -> None:
         self.history.record(Key("hooks", actor=self.name), "on_start")
@@ -86,13 +89,23 @@ class Interpreter(Actor[RunScript]):
         self.history.record(Key("hooks", actor=self.name), "on_stop")
         now = asyncio.get_running_loop().time() / self.environment.time_unit
         self.history.stop_times.setdefault(self.name, []).append(now)
+        if asyncio.get_running_loop().time() == self.busy_until:
+            self.history.last_hooks += self.recent_hooks
 
     async def on_terminated(self, event: Terminated) -> None:
-        self.history.record(
-            Key("terminated", actor=self.name, watched=event.ref.name or "a child"), event.reason
-        )
+        key = Key("terminated", actor=self.name, watched=event.ref.name or "a child")
+        self.history.record(key, event.reason)
+        self.recent_hooks.append(key)
 
     async def receive(self, msg: RunScript, ctx: Context[RunScript]) -> None:
+        if asyncio.get_running_loop().time() > self.busy_until:
+            self.recent_hooks.clear()
+        try:
+            await self._receive(msg, ctx)
+        finally:
+            self.busy_until = asyncio.get_running_loop().time()
+
+    async def _receive(self, msg: RunScript, ctx: Context[RunScript]) -> None:
         script = msg.script
         if script.is_ordered:
             self.history.record(Key("order", actor=self.name), str(script.id))

@@ -39,6 +39,8 @@ class History:
     """What is compared between the runs. The other fields explain differences, or report a broken run."""
     canceled_scripts: set[int] = field(default_factory=set[int])
     """The scripts whose caller canceled its ask."""
+    last_hooks: list[Key] = field(default_factory=list)
+    """The calls of `on_terminated` after which an actor was never idle again."""
     stop_times: dict[str, list[float]] = field(default_factory=dict[str, list[float]])
     """When each actor stopped, in time units."""
     unexpected_errors: list[str] = field(default_factory=list[str])
