@@ -91,7 +91,7 @@ class ReadmissionGuard:
         mesh = self._host.mesh
         node_ids = sorted({server.node_id for server in self._voters() - self._connected_servers()})
         for node_id in node_ids:
-            mesh.dial_now(node_id)
+            mesh.dialing.dial_now(node_id)
         for _ in range(ANSWER_POLLS):
             if not any(map(mesh.address_book.is_being_dialed, node_ids)):
                 return

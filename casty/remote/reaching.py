@@ -92,7 +92,9 @@ class ActorRoutes(MeshObserver):
             return False
         if not self.node.start_finished.is_set():
             return True  # the node is opening its storage, and will dial its seeds next
-        return self.mesh.is_connecting(node_id) or self.node.loop.time() < self._expected.get(node_id, 0)
+        return self.mesh.dialing.is_connecting(node_id) or self.node.loop.time() < self._expected.get(
+            node_id, 0
+        )
 
     async def wait(self, node_id: NodeId, role: Role, seconds: float) -> Connection | None:
         """Return the connection to a node, or None if the node is unreachable or lacks `role`.

@@ -194,7 +194,9 @@ async def test_overdue_ping_does_not_close_the_connection_after_a_blocked_event_
     async with pair() as (a, b):
         connection = dialled(b, str(a.node_id))
         mesh = mesh_of(b)
-        connection.heard_at = connection.pinged_at = mesh._next_tick = asyncio.get_running_loop().time() - 10
+        connection.heard_at = connection.pinged_at = mesh.liveness._next_tick = (
+            asyncio.get_running_loop().time() - 10
+        )
         mesh._tick()
         assert connection.is_open
 

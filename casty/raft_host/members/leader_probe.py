@@ -34,7 +34,7 @@ class LeaderProbe(MeshObserver):
         if is_leader and dial is not None and dial.lane == "raft":
             self._lost = connection
             self._was_refused = False
-            self._mesh.redial(dial)
+            self._mesh.dialing.redial(dial)
         self._report_if_down()
 
     def peer_up(self, connection: Connection) -> None:
