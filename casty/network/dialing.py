@@ -36,8 +36,8 @@ REDIAL_SECONDS = 0.05
 class Dialing:
     """Opens a node's outgoing connections.
 
-    `new_connection` builds the protocol for a dial that has connected. `on_undialable` is called for a peer that
-    cannot be dialed, but has an incoming connection.
+    `new_connection` builds the protocol for a dial that has connected. `on_undialable` is called for a peer
+    that cannot be dialed, but has an incoming connection.
     """
 
     def __init__(

@@ -10,8 +10,7 @@ import pytest
 
 from casty import NodeUnreachableError, NotSentError
 from casty.base import _protocol as p
-from casty.network import mesh as mesh_module
-from casty.network import send_queue
+from casty.network import liveness, send_queue
 from casty.network.pings import CONFIRMATION_IDS, PROGRESS_IDS
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
@@ -95,7 +94,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MSG-10: After `STALL_SECONDS`, sends and asks raise until the peer reads again."""
-    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
+    monkeypatch.setattr(liveness, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
     async with dialling(on_dead_letter=letters.append) as (a, peer, _):
         peer.stop_reading()
@@ -284,8 +283,8 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     monkeypatch.setattr(send_queue, "DISCONNECT_SECONDS", 0.1)
     monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
-    monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
-    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
+    monkeypatch.setattr(liveness, "PING_SECONDS", 0.05)
+    monkeypatch.setattr(liveness, "DEAD_SECONDS", 60.0)
     async with client(node_id="a") as a:
         mute = await spawned(a, Mute(), "mute")
         async with peer_of(a, "idle") as idle:

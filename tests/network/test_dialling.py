@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from casty.network import dialing
 from casty.network import mesh as mesh_module
 from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
 from casty.node.address import Address
@@ -38,7 +39,7 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
     async with client(node_id="a", port=free_port()) as a:
         with black_hole("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
-                await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
+                await within(meshed(a, b), dialing.CONNECT_SECONDS - 1)
 
 
 @pytest.mark.event_loops
@@ -51,7 +52,7 @@ async def test_an_address_where_tls_hangs_does_not_delay_the_next(
     async with client(node_id="a", port=free_port(), tls=ca.issue("a")) as a:
         with listening("127.0.0.2", a.listen.port) as hanging:
             async with client(f"two.test:{a.listen.port}", node_id="b", tls=ca.issue("b")) as b:
-                await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
+                await within(meshed(a, b), dialing.CONNECT_SECONDS - 1)
                 begun, _ = hanging.accept()
                 with begun:
                     begun.settimeout(5.0)
@@ -108,8 +109,8 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
         return found(host, *args, **kwargs)
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
-    monkeypatch.setattr(mesh_module, "CONNECT_SECONDS", 0.05)
-    monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "REDIAL_SECONDS", 0.01)
     try:
         async with client(node_id="a") as a, client(f"slow.test:{a.listen.port}", node_id="b") as b:
             await wait_for_failed_dials(b, 3)

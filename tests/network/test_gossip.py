@@ -33,8 +33,8 @@ async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> No
             await meshed(a, new)
             connection = dialled(a, identity_of(new).node_id)
             assert "old" in dict(address_book_of(a).known())
-            mesh_of(a)._dial_due()
-            mesh_of(a)._dial_due()
+            mesh_of(a).dialing.dial_due()
+            mesh_of(a).dialing.dial_due()
             assert await within(_echo(a, new)) == "hi"
             assert dialled(a, identity_of(new).node_id) is connection
 

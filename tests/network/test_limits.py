@@ -14,6 +14,7 @@ from casty import ActorNotFoundError, MessageTooLargeError
 from casty.base import _protocol as p
 from casty.network import address_book as book
 from casty.network import connection as connection
+from casty.network import liveness
 from casty.network import mesh as mesh
 from casty.network.roles import ANY_ROLE
 from casty.raft.options import Options
@@ -29,8 +30,8 @@ def test_the_limits_of_the_code_match_the_specification() -> None:
     """Constants that the library defines under its own names equal those in `protocol.toml`."""
     assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
     assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
-    assert p.PING_IDLE_SECONDS == mesh.PING_SECONDS
-    assert p.PING_DEAD_SECONDS == mesh.DEAD_SECONDS
+    assert p.PING_IDLE_SECONDS == liveness.PING_SECONDS
+    assert p.PING_DEAD_SECONDS == liveness.DEAD_SECONDS
     assert p.PEERS_MAX == book.PEERS_MAX
     assert Options(expected_size=1).stalled_ms_max == p.STALLED_DISK_SECONDS * 1000
 
