@@ -63,7 +63,7 @@ class Dialing:
         self._new_connection = new_connection
         self._on_undialable = on_undialable
         self._log = LimitedLogger(logger, node.log_limiter)
-        self._dialer = Dialer()
+        self.dialer = Dialer()
         self._dial_timer = Timer(self.dial_due)
         self._seed_lookups: dict[Address, asyncio.Task[None]] = {}
 
@@ -73,7 +73,7 @@ class Dialing:
 
     def record_failed_handshake(self, dial: Dial, host: str) -> None:
         """Record that a dial reached the IP address `host`, but ended before a hello was accepted."""
-        self._dialer.record_failure(dial.address, host)
+        self.dialer.record_failure(dial.address, host)
         self._fail_dial(dial)
 
     def keep(self, members: frozenset[ServerId]) -> None:
@@ -112,7 +112,7 @@ class Dialing:
         if self._certificates is not None:
             context = self._certificates.for_dialing()
         try:
-            transport = await self._dialer.connect(dial.address, CONNECT_SECONDS, context, dial.via)
+            transport = await self.dialer.connect(dial.address, CONNECT_SECONDS, context, dial.via)
             attach_protocol(transport, self._new_connection(dial))
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             self._on_failed_dial(dial, error)
@@ -148,8 +148,8 @@ class Dialing:
     @property
     def has_untried_seeds(self) -> bool:
         """Whether the leader is still unknown and a seed's host name has IP addresses left to try."""
-        shared = filter(self._dialer.has_alternatives, self._address_book.seeds)
-        return self._cluster.leader_id is None and any(self._dialer.has_untried(seed, "") for seed in shared)
+        shared = filter(self.dialer.has_alternatives, self._address_book.seeds)
+        return self._cluster.leader_id is None and any(self.dialer.has_untried(seed, "") for seed in shared)
 
     def search_seeds(self) -> None:
         """While no leader is known, dial every IP address that the seeds resolve to (spec PEER-2).
@@ -166,7 +166,7 @@ class Dialing:
 
     async def _find_alternatives(self, seed: Address) -> None:
         try:
-            targets = await self._dialer.resolve(seed)
+            targets = await self.dialer.resolve(seed)
         except OSError as error:
             logger.debug("%s", describe_failure(seed, error), extra={"peer": str(seed)})
             return
@@ -190,7 +190,7 @@ class Dialing:
 
         For a host name, the rejection is recorded only after all of the name's IP addresses have failed.
         """
-        if dial is not None and dial.via is None and not self._dialer.has_untried(dial.address, host):
+        if dial is not None and dial.via is None and not self.dialer.has_untried(dial.address, host):
             self._refusals.record(dial.address, code, text)
             for observer in self._observers:
                 observer.refused()
