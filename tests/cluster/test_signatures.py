@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -11,8 +12,10 @@ import pytest
 import casty
 from casty import ActorSystem, DistributedActorSystem, WaitTimeoutError
 from casty.cluster.system import DistributedOptions
+from casty.node.options import NodeOptions
 from casty.system import SystemOptions
 from casty.testing import Cluster
+from tests.network.inside import node_of
 
 
 def keyword_types(constructor: Any) -> dict[str, object]:
@@ -24,6 +27,23 @@ def test_typed_options_match_the_constructors() -> None:
     local = keyword_types(ActorSystem.__init__)
     assert get_type_hints(SystemOptions) == local
     assert get_type_hints(DistributedOptions) == local | keyword_types(DistributedActorSystem.__init__)
+
+
+def test_node_options_match_the_constructor() -> None:
+    """Arguments are copied by name, so one without a field would be ignored, and a lone field would be None."""
+    arguments = inspect.signature(DistributedActorSystem).parameters.keys()
+    names = {field.name for field in fields(NodeOptions)}
+    assert arguments - names == {"host", "port", "persistence_dir", "tls", "trusted_modules", "local_options"}
+    assert names - arguments == {"listen", "accepts_connections", "directory", "random_seed"}
+
+
+@pytest.mark.parametrize(("value", "is_on"), [("1", True), ("True", True), ("0", False), ("", False)])
+def test_the_environment_can_turn_insecure_on(value: str, is_on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CASTY_INSECURE", value)
+    assert node_of(DistributedActorSystem("127.0.0.1", 0)).options.insecure is is_on
+    assert node_of(DistributedActorSystem("127.0.0.1", 0, insecure=True)).options.insecure
+    with pytest.raises(TypeError, match="insecure"):
+        DistributedActorSystem("127.0.0.1", 0, insecure=None)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
