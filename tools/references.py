@@ -88,9 +88,9 @@ def options() -> Iterator[str]:
     yield "Flags override environment variables, which override the configuration file. In a variable, write"
     yield "booleans as 0 or 1 and separate list items with commas. The conformance suite's"
     yield "[`CF_` variables](../../../spec/launch.md) override the matching ones below, even when empty.\n"
-    yield "An unknown key or `CASTY_` variable only causes a warning, because it may belong to a newer version."
-    yield "But if it resembles `archive`, `persistence_dir` or a TLS setting that is unset, as `archive_url` or"
-    yield "`ssl_cert` does, the node exits with status 64. Kubernetes' service variables are ignored.\n"
+    yield "An unknown key or `CASTY_` variable is refused with status 64, and `connect` raises `ValueError`."
+    yield "Kubernetes' service variables are ignored, and so are keys that start with `_`, `$`, `#` or `//`."
+    yield "A client accepts all of a node's settings, so the two can share their variables and their file.\n"
     yield from table(("flag", "variable", "default", "meaning"), _node_settings())
     yield "\n## `casty_options`\n"
     yield "The module of an [application](../guides/application.md) may define this dict of keyword arguments."

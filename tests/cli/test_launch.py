@@ -137,9 +137,7 @@ def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_pa
     ignored.
     """
     file = tmp_path / "config.json"
-    file.write_text(
-        json.dumps({"n": 5, "cluster": "f", "seeds": ["a:1", "b:2"], "unknown": 1, "heartbeat_ms": 20})
-    )
+    file.write_text(json.dumps({"n": 5, "cluster": "f", "seeds": ["a:1", "b:2"], "heartbeat_ms": 20}))
     environment = {
         "CF_CONFIG": str(file),
         "CF_N": "7",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -13,126 +13,81 @@ import pytest
 from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.main import main
-from casty.cli.node.settings import FILE_KEYS, Settings, Sources
-from casty.node.unknown_settings import CRITICAL, intended_setting
+from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from conformance.harness.node.contract import Launch
+from tests.support import ROOT
 
 SECRET = "hunter2"
-TLS = {"tls_cert": "a", "tls_key": "b", "tls_ca": "c"}
 
 
 def resolve(
     folder: Path, file: Mapping[str, object], environment: Mapping[str, str], command: str = "node"
-) -> tuple[Settings, list[str]]:
-    """Return the settings and the warnings of a command with this configuration file and environment."""
+) -> Settings:
+    """Return the settings of a command with this configuration file and environment."""
     path = folder / "node.json"
     path.write_text(json.dumps(file))
-    warnings: list[str] = []
-    settings = Sources(parse([command, "--config", str(path)]), environment).resolve(warnings.append)
-    return settings, [warning.replace(f"{path}: ", "") for warning in warnings]
+    return settings_from(parse([command, "--config", str(path)]), environment)
 
 
-def typos(name: str) -> Iterator[str]:
-    """Yield `name` with each letter dropped, doubled, replaced, and swapped with the next."""
-    for at, letter in enumerate(name):
-        before, after = name[:at], name[at + 1 :]
-        yield from (before + after, before + 2 * letter + after, f"{before}x{after}")
-        yield before + after[:1] + letter + after[1:]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("setting", CRITICAL)
-def test_every_typo_of_a_critical_setting_is_recognized(setting: str) -> None:
-    """Every one-letter typo of a setting that protects data, such as `archive`, is traced to that setting.
-
-    A typo of one TLS file setting may be attributed to another, because all three must be set together.
-    """
-    expected = TLS if setting in TLS else {setting}
-    assert [typo for typo in typos(setting) if intended_setting(typo, FILE_KEYS) not in expected] == []
-
-
+@pytest.mark.parametrize("command", ["node", "worker", "status"])
 @pytest.mark.parametrize(
     ("name", "setting"),
     [
+        ("erase_evry", "erase_every"),
         ("archive_url", "archive"),
-        ("achive_dir", "archive"),
-        ("archive_data", "archive"),
-        ("s3Archive", "archive"),
         ("backup_url", "archive"),
-        ("persistence", "persistence_dir"),
         ("persistent-path", "persistence_dir"),
         ("datadir", "persistence_dir"),
+        ("cluster_size", "expected_cluster_size"),
         ("tls", "tls_cert"),
-        ("ssl_keyfile", "tls_key"),
-        ("ca_cert", "tls_ca"),
-        ("tls_verify_node_id", "tls_check_node_id"),
+        ("ssl_key", "tls_key"),
     ],
 )
-def test_a_near_miss_is_refused_unless_the_setting_is_set(name: str, setting: str, tmp_path: Path) -> None:
+def test_an_unknown_setting_is_refused_with_a_hint(
+    name: str, setting: str, command: str, tmp_path: Path
+) -> None:
     variable = f"CASTY_{name.upper()}"
     for file, environment, text in (
-        ({name: SECRET}, {}, f"{name} is not a setting; did you mean {setting}?"),
+        ({name: SECRET}, {}, f"node.json: {name} is not a setting; did you mean {setting}?"),
         ({}, {variable: SECRET}, f"{variable} is not a setting; did you mean CASTY_{setting.upper()}?"),
     ):
         with pytest.raises(ValueError, match=re.escape(text)) as refusal:
-            resolve(tmp_path, file, environment)
+            resolve(tmp_path, file, environment, command)
         assert SECRET not in str(refusal.value)
-        _, (warning,) = resolve(tmp_path, {**file, **dict.fromkeys(CRITICAL, "1")}, environment)
-        assert "is ignored; did you mean" in warning
-        assert SECRET not in warning
 
 
-@pytest.mark.parametrize(
-    ("file", "text"),
-    [
-        ({"tls": {"key": SECRET}}, r"tls\.key is not a setting; did you mean tls_key\?"),
-        ({"storage": {"port": 1, "archive": SECRET}}, r"storage\.archive is .* did you mean archive\?"),
-        ({"casty": {"data": {"dir": SECRET}}}, r"casty\.data\.dir is .* did you mean persistence_dir\?"),
-    ],
-)
-def test_a_nested_critical_setting_is_refused(file: dict[str, object], text: str, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=text):
-        resolve(tmp_path, file, {})
+def test_one_error_names_every_unknown_setting_without_its_value(tmp_path: Path) -> None:
+    file = {"storage": {SECRET: SECRET}, "\x1b[2J": 1, "tls": False}
+    with pytest.raises(ValueError, match="is not a setting") as refusal:
+        resolve(tmp_path, file, {"CASTY_SEED": SECRET, "casty_port": "1"})
+    assert str(refusal.value).replace(f"{tmp_path / 'node.json'}: ", "") == (
+        "CASTY_SEED is not a setting; did you mean CASTY_SEEDS? "
+        "casty_port is not a setting; did you mean CASTY_PORT? "
+        "storage is not a setting; see `casty node --help`. "
+        "\\x1b[2J is not a setting; see `casty node --help`. "
+        "tls is not a setting; did you mean tls_cert? Correct or remove them"
+    )
 
 
-def test_other_unknown_settings_warn_without_their_values(tmp_path: Path) -> None:
-    file = {
-        "archive_day": 3,
-        "cluster_size": 3,
-        "tls": False,
-        "active": True,
-        "tokens": {SECRET: SECRET},
-        "\x1b[2J": 1,
-        "ssl": None,
-    }
-    _, warnings = resolve(tmp_path, file, {"CASTY_SEED": SECRET, "CASTY_NEWER": SECRET, "CASTY_SSL": ""})
-    assert warnings == [
-        "CASTY_SEED is not a setting, and is ignored; did you mean CASTY_SEEDS?",
-        "archive_day is not a setting, and is ignored; did you mean archive_days?",
-        "cluster_size is not a setting, and is ignored; did you mean expected_cluster_size?",
-        "tls is not a setting, and is ignored; did you mean tls_cert?",
-        "ignoring unknown settings: CASTY_NEWER, active, tokens, \\x1b[2J",
-    ]
+def test_comments_and_empty_values_are_ignored(tmp_path: Path) -> None:
+    file = {"_comment": "a", "$schema": "b", "//": "c", "# note": "d", "ssl": None, "tls": "", "port": 7}
+    assert resolve(tmp_path, file, {"CASTY_SSL": ""}).port == 7
 
 
-def test_a_rollback_accepts_newer_settings_of_the_features_in_use(tmp_path: Path) -> None:
-    newer = {"archive_compression": "zstd", "tls_min_version": "1.3", "tls_check_expiry": True}
-    _, warnings = resolve(tmp_path, {"archive": "s3://a/b", **TLS, **newer}, {})
-    assert len(warnings) == len(newer)
+def test_the_variables_of_the_tools_and_deployments_are_accepted() -> None:
+    """A node inherits these from whatever starts it."""
+    folders = (".ci", "tools", "tests/support", "tests/chart", "tests/archive/s3", "casty/docs/deploy")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
+    text = "".join(path.read_text("utf-8", "replace") for path in files if path.suffix != ".pyc")
+    variables = set(re.findall(r"\bCASTY_\w+", text)) - {"CASTY_ADAPTER"}  # That one is a Python constant.
+    variables -= {setting.variable for setting in SETTINGS.values()}
+    assert "CASTY_TEST_SEEDS" in variables
+    assert settings_from(parse(["node"]), dict.fromkeys(variables, "1")) == Settings()
 
 
-def test_a_command_ignores_near_misses_of_settings_that_it_does_not_read(tmp_path: Path) -> None:
-    assert resolve(tmp_path, {"archive_url": "a"}, {}, "status")[1] == []
-    with pytest.raises(ValueError, match="did you mean CASTY_TLS_CERT"):
-        resolve(tmp_path, {}, {"CASTY_TLS_CRT": "a"}, "worker")
-
-
-def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> None:
-    """[LAUNCH-1] Names set by Kubernetes, the conformance suite or our tools are not reported as typos.
-
-    The `CASTY_PORT` that Kubernetes sets for a service does not override the configured port either.
-    """
-    environment = {"CASTY_PYTHON": "python3.13", "CASTY_TEST_SEEDS": "6", "CF_ARCHIVE_OF_A_LATER_SUITE": "1"}
+def test_the_names_that_kubernetes_and_the_suite_set_are_accepted(tmp_path: Path) -> None:
+    """[LAUNCH-1] The `CASTY_PORT` that Kubernetes sets for a service does not override the configured port."""
+    environment = {"CF_ARCHIVE_OF_A_LATER_SUITE": "1"}
     for service in ("CASTY", "CASTY_ARCHIVE", "CASTY_TLS"):
         environment |= {
             f"{service}_SERVICE_HOST": "10.0.0.1",
@@ -144,8 +99,7 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
         }
     Launch(node_id="n1", data_dir="").write(tmp_path / "suite.json")
     file = json.loads((tmp_path / "suite.json").read_text(encoding="utf-8"))
-    settings, warnings = resolve(tmp_path, file | {"port": 7}, environment)
-    assert (settings.port, warnings) == (7, [])
+    assert resolve(tmp_path, file | {"port": 7}, environment).port == 7
 
 
 @pytest.mark.parametrize(

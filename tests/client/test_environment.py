@@ -11,6 +11,9 @@ from unittest.mock import patch
 import pytest
 
 import casty
+from casty.cli.node.settings import SETTINGS
+from casty.client.environment import arguments_from_environment
+from casty.node.settings import CONNECTION_SETTINGS
 from casty.testing import Cluster
 from tests.client.actors import seeds_of
 from tests.cluster.harness import node
@@ -19,7 +22,7 @@ from tests.support.tls import authority
 
 @pytest.mark.real_time
 @pytest.mark.extended
-async def test_clients_reach_a_tls_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_clients_reach_a_tls_cluster(tmp_path: Path) -> None:
     def wait_blocking() -> None:
         with casty.connect_blocking() as client:
             client.wait_ready(30)
@@ -42,7 +45,15 @@ async def test_clients_reach_a_tls_cluster(tmp_path: Path, caplog: pytest.LogCap
             async with casty.connect() as client:
                 await client.wait_ready(30)
             await asyncio.to_thread(wait_blocking)
-    assert "setting" not in caplog.text
+
+
+def test_a_client_accepts_every_setting_of_a_node(tmp_path: Path) -> None:
+    others = [setting for name, setting in SETTINGS.items() if name not in CONNECTION_SETTINGS]
+    config = tmp_path / "casty.json"
+    config.write_text(json.dumps({key: 1 for each in others for key in (each.name, each.suite) if key}))
+    variables = {each.variable: "1" for each in others}
+    with patch.dict(os.environ, variables, CASTY_SEEDS="n1:8001", CASTY_CONFIG=str(config)):
+        assert arguments_from_environment({}) == {"seeds": ("n1:8001",)}
 
 
 @pytest.mark.parametrize(

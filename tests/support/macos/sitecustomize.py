@@ -240,9 +240,9 @@ def lower_descriptor_limit() -> None:
 
     Only the first process does so, because children must inherit a limit that their parent raised.
     """
-    if "CASTY_MACOS_LIMIT_APPLIED" in os.environ:
+    if "MACOS_LIMIT_APPLIED" in os.environ:
         return
-    os.environ["CASTY_MACOS_LIMIT_APPLIED"] = "1"
+    os.environ["MACOS_LIMIT_APPLIED"] = "1"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, DEFAULT_DESCRIPTOR_LIMIT), hard))
 
