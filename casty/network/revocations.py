@@ -12,6 +12,7 @@ from typing import Final
 
 _KEYWORD: Final = "casty-revoked"
 _LINE: Final = re.compile(rf"{_KEYWORD}:\s*([0-9a-f]{{64}})(?:\s.*)?", re.IGNORECASE)
+_MENTION: Final = re.compile(r"casty[-_ ]?revoked", re.IGNORECASE)
 
 
 def format_revocation(key_hash: str, comment: str) -> str:
@@ -25,10 +26,16 @@ def read_revocations(data: bytes) -> dict[str, str]:
     Raises:
         ValueError: A line is malformed. Skipping it would leave a stolen key valid without anyone noticing.
     """
+    if b"\0" in data:
+        number = data.count(b"\n", 0, data.index(b"\0")) + 1
+        raise ValueError(
+            f"line {number} is UTF-16 or binary, so a revocation in it cannot be read; save the file as UTF-8 "
+            "(`>>` in Windows PowerShell writes UTF-16)"
+        )
     revocations: dict[str, str] = {}
     for number, text in enumerate(data.decode("utf-8-sig", "replace").splitlines(), 1):
         line = text.strip()
-        if not line.lower().startswith(_KEYWORD):
+        if line.startswith("#") or not _MENTION.search(line):
             continue
         match = _LINE.fullmatch(line)
         if match is None:
@@ -36,5 +43,7 @@ def read_revocations(data: bytes) -> dict[str, str]:
                 f"line {number}: expected '{_KEYWORD}:' and a SHA-256 hash of 64 hexadecimal digits, "
                 f"but found {line[:100]!r}"
             )
+        if _LINE.search(line, match.end(1)):
+            raise ValueError(f"line {number} has several revocations; put each on a line of its own")
         revocations[match[1].lower()] = line
     return revocations

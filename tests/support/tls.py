@@ -88,15 +88,24 @@ def _builder(
     )
 
 
-def authority(directory: Path, name: str = "authority", until: datetime.datetime = NOW + 60 * DAY) -> Authority:
-    """Create a self-signed certificate authority, and write its certificate to `directory / "ca.pem"`."""
+def authority(
+    directory: Path,
+    name: str = "authority",
+    until: datetime.datetime = NOW + 60 * DAY,
+    *,
+    issuer: Authority | None = None,
+) -> Authority:
+    """Create a certificate authority, and write its certificate to `directory / "ca.pem"`.
+
+    It is self-signed, unless it has an `issuer`.
+    """
     directory.mkdir(exist_ok=True)
     key = ec.generate_private_key(ec.SECP256R1())
     constraints = x509.BasicConstraints(ca=True, path_length=None)
     certificate = (
-        _builder(_name(name), _name(name), key, NOW - 30 * DAY, until)
+        _builder(_name(name), issuer.name if issuer else _name(name), key, NOW - 30 * DAY, until)
         .add_extension(constraints, critical=True)
-        .sign(key, hashes.SHA256())
+        .sign(issuer.key if issuer else key, hashes.SHA256())
     )
     (directory / "ca.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     return Authority(_name(name), key, directory)
