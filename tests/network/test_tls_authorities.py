@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from dataclasses import replace
+from os import PathLike
 from pathlib import Path
 
 import pytest
@@ -22,11 +23,11 @@ from tests.support.tls import DAY, NOW, Authority, authority, renew_by_rename, u
 HASH = "a" * 64
 
 
-def append(path, data: bytes) -> None:
+def append(path: str | PathLike[str], data: bytes) -> None:
     Path(path).write_bytes(Path(path).read_bytes() + data)
 
 
-def revoke(tls: TLS, certificate) -> None:
+def revoke(tls: TLS, certificate: str | PathLike[str]) -> None:
     key_hash = read_pem(Path(certificate).read_bytes())[0].key_hash
     append(tls.ca, f"{format_revocation(key_hash, 'stolen')}\n".encode())
 
@@ -42,8 +43,8 @@ def revocation_list(ca: Authority) -> bytes:
     return builder.sign(ca.key, SHA256()).public_bytes(Encoding.PEM)
 
 
-def load(tls: TLS, **options) -> Certificates:
-    return Certificates(tls, lambda text, is_problem: None, **options)
+def load(tls: TLS, *, is_node: bool = True) -> Certificates:
+    return Certificates(tls, lambda text, is_problem: None, is_node=is_node)
 
 
 @pytest.mark.real_time
