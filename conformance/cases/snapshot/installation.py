@@ -243,7 +243,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     why: the leader of a long-running cluster no longer has entry 1. But every founding member has voted, so
         a fresh server with a founder's node id and storage id has a stale data directory
     """
-    scripted, n2, n3 = await start_n1(env, eager=True)
+    scripted, n2, n3 = await start_n1(env, eager=True, joins_any_cluster=True)
     env.setup.end()
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)

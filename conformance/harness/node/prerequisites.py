@@ -145,6 +145,7 @@ _CHECKS: Final[dict[str, Callable[[], str | None]]] = {
     "strace": _strace,
     "tmpfs": _tmpfs,
     "network": _network,
+    "second address": _network,
     "proc": _part_of_linux,
     "prlimit": _prlimit,
     "quickack": _part_of_linux,
@@ -160,6 +161,7 @@ _LINUX_ONLY: Final = {
     "proc": "measuring a node through /proc",
     "prlimit": "limiting a node with prlimit",
     "quickack": "delaying TCP acknowledgments",
+    "second address": "dialing loopback from another address of this machine",
     # If a port is bound but not listening, macOS ignores attempts to connect.
     "refusing port": "reserving a port that refuses connections",
 }
