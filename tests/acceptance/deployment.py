@@ -15,24 +15,24 @@ import sys
 from conformance.store.network import Network, address_of
 
 SEED = f"{address_of(1)}:8001"
-CLIENT_HOST = 4
+UNKNOWN_HOST = 4
 DEADLINE_SECONDS = 120
 
 type Program = subprocess.Popen[str]
 
 
 def expect(program: Program, expected: str) -> None:
-    """Read a program's output up to the line `expected`."""
+    """Read a program's output up to a line that contains `expected`."""
     assert program.stdout is not None
     for line in program.stdout:
         print(program.args, line, end="", flush=True)
-        if line.strip() == expected:
+        if expected in line:
             return
     raise AssertionError(f"{program.args!r} exited with status {program.wait()} before printing {expected!r}")
 
 
 def main(command: list[str]) -> None:
-    network = Network(CLIENT_HOST)
+    network = Network(UNKNOWN_HOST)
 
     def start(host: int, name: str, *arguments: str) -> Program:
         words = [word.replace("{}", name) for word in command]
@@ -40,11 +40,18 @@ def main(command: list[str]) -> None:
         os.unshare(os.CLONE_NEWUTS)
         socket.sethostname(f"host{host}")
         with network.inside(host):
-            return subprocess.Popen([*words, *arguments], stdout=subprocess.PIPE, text=True)
+            return subprocess.Popen(
+                [*words, *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            )
 
     def start_server(host: int) -> Program:
         seeds = [] if host == 1 else [SEED]
         return start(host, "server", str(host), *seeds)
+
+    def run_client(key: str) -> None:
+        client = start(2, "client", key, SEED)
+        print(client.communicate()[0], end="", flush=True)
+        assert client.returncode == 0
 
     # The only seed starts last.
     servers = {host: start_server(host) for host in (2, 3)}
@@ -55,7 +62,12 @@ def main(command: list[str]) -> None:
     # The client is a node like the others, so it could become a voter if it arrived before the cluster formed.
     expect(servers[2], "Ready")
 
-    assert start(CLIENT_HOST, "client", "x", SEED).wait() == 0
+    stranger = start(UNKNOWN_HOST, "client", "stranger", SEED)
+    for program in (stranger, servers[1]):
+        expect(program, "give its nodes insecure=True (CASTY_INSECURE=1)")
+    stranger.kill()
+
+    run_client("x")
     for server in servers.values():
         expect(server, "State: {'x': 42}")
 
@@ -66,7 +78,7 @@ def main(command: list[str]) -> None:
         servers[host] = start_server(host)
         expect(servers[host], "State: {'x': 42}")
 
-    assert start(CLIENT_HOST, "client", "y", SEED).wait() == 0
+    run_client("y")
     for server in servers.values():
         expect(server, "State: {'x': 42, 'y': 42}")
 

@@ -60,7 +60,10 @@ def check_deployment(install: Callable[[Path], list[str]], directory: Path) -> N
 @pytest.mark.platforms("linux", reason="needs network namespaces")
 @pytest.mark.needs("namespaces")
 def test_cluster_examples_run_on_separate_hosts(tmp_path: Path) -> None:
-    """The cluster forms around a late seed, exchanges dataclasses, and survives a rolling restart in memory."""
+    """The cluster forms around a late seed, exchanges dataclasses, and survives a rolling restart in memory.
+
+    HELLO-19: A fourth host is refused, and both ends log the remedy.
+    """
     # A deployment mostly waits for the default timeouts, so both run at the same time.
     with ThreadPoolExecutor() as threads:
         flat = threads.submit(check_deployment, flat_modules, tmp_path / "flat")

@@ -12,7 +12,7 @@ TIMEOUT = 30.0
 
 
 async def main(key: str, seed: str) -> None:
-    async with ActorSystem.distributed("0.0.0.0", 8001, seeds=[seed], expected_cluster_size=3) as system:
+    async with ActorSystem.distributed("0.0.0.0", 8002, seeds=[seed], expected_cluster_size=3) as system:
         # This reply arrives before the client has sent any class of `models`.
         service = await system.lookup("my-service", timeout=TIMEOUT)
         assert await service.ask("status", timeout=TIMEOUT) == Status([])
