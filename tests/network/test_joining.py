@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import casty
-from casty.network.joining import is_own_seed, normalized_host
+from casty.network.joining import MetMember, is_own_seed, normalized_host
 from casty.node.address import Address
 from casty.raft_host.members import met_file
 from tests.cluster.harness import BOUND, CLUSTER, client, free_port, node, until, within
@@ -86,13 +86,13 @@ async def test_a_founder_waits_for_a_silent_seed_and_says_so():
             await until(lambda: n1.members)
 
 
-async def test_a_wiped_member_refuses_the_cluster_that_dials_it_and_remembers_that(caplog):
+async def test_a_wiped_member_refuses_the_cluster_that_dials_it_and_remembers_that(tmp_path, caplog):
     """HELLO-20, FORM-16: It forms no cluster after its restart, until the old member returns empty."""
     ports = {"n1": free_port(), "n2": free_port()}
 
     def member(name, disk):
         seed = f"127.0.0.1:{ports['n1']}"
-        return node(seed, port=ports[name], size=2, node_id=name, persistence_dir=f"/{name}-{disk}")
+        return node(seed, port=ports[name], size=2, node_id=name, persistence_dir=tmp_path / disk / name)
 
     async with member("n2", "old") as n2:
         async with member("n1", "old") as n1:
@@ -127,7 +127,7 @@ async def test_a_non_member_of_a_stopped_cluster_does_not_prevent_formation():
 
 @pytest.mark.real_time
 async def test_the_file_counts_only_for_its_cluster_name_unless_it_is_damaged(tmp_path):
-    met = frozenset({met_file.MetMember("n2", "10.0.0.2:8001")})
+    met = frozenset({MetMember("n2", "10.0.0.2:8001")})
     met_file.write(tmp_path, "shop", met)
     assert met_file.read(tmp_path, "shop") == met
     assert not met_file.read(tmp_path, "another")

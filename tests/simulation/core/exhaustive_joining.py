@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from casty.network.joining import NewMember
 from casty.node.address import Address
-from casty.raft.types import ClusterId, NodeId
+from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 from tests.simulation.core.violation import Violation
 
@@ -171,7 +171,7 @@ def _hello(name: str, has_log: bool, sees_log: bool) -> Hello:
         cluster="casty",
         cluster_id=OLD if has_log else None,
         client_of=OLD if sees_log and not has_log else None,
-        store_id=bytes(16),
+        store_id=StoreId(bytes(16)),
         boot_id=bytes(16),
         lane="actor",
         address=f"{name}:1",
