@@ -48,6 +48,8 @@ def host_refusal(host: str, hello: Hello, *, is_known_server: bool, has_cluster:
         f"{'add that host to the seeds of its nodes, ' if is_member else ''}set up TLS, or, if you trust the "
         "whole network, give its nodes insecure=True (CASTY_INSECURE=1)"
     )
+    if not has_cluster and not is_member:
+        text += "; if a founder will run on that host, start it first"
     return ProtocolError("UNKNOWN_HOST", "HELLO-19", text)
 
 
@@ -108,9 +110,7 @@ class NewMember(NamedTuple):
         if not hello.member or (hello.cluster_id is None and not is_accepted):
             return self  # a non-member, or another new member, may have outlived the cluster that it names
         met = {each for each in self.met if each.node_id != hello.node_id and each.address != address}
-        # A cluster in memory ends with its processes, and one that is connected prevents formation (FORM-4).
-        needs_no_record = is_accepted and hello.volatile
-        if hello.cluster_id is not None and not needs_no_record and len(met) < MEMBERS_MAX:
+        if hello.cluster_id is not None and len(met) < MEMBERS_MAX:
             met.add(MetMember(hello.node_id, address))
         return self._replace(met=frozenset(met))
 

@@ -45,12 +45,12 @@ def first_to_expire(chain: list[Certificate], trusted: Collection[Certificate]) 
 
 
 def renewal_problem(
-    old: Trial, new: Trial, revoked: frozenset[str], now: float, *, is_node: bool
+    old: Trial, new: Trial, revoked: frozenset[str], now: float, *, is_node: bool, node_id: str | None = None
 ) -> str | None:
     """Return why the new files would not work where the old ones do, or None if they may replace them.
 
     A failure that the old files share proves nothing. For example, a client's certificate may come from a CA
-    that only the members trust.
+    that only the members trust. `node_id` is the node's id, if its peers check that against its certificate.
     """
     before, after = Caller.of(old.chain), Caller.of(new.chain)
     if before.expires < now or not before.key_hashes.isdisjoint(revoked):
@@ -64,11 +64,15 @@ def renewal_problem(
     for side, reason in new.failures.items():
         if side not in old.failures:
             return f"it is rejected as a {side}'s certificate: {reason}"
-    if is_node and after.role is not MEMBER:
-        if before.role is MEMBER:
-            return f"it has the role {after.role} instead of member"
-        if before.names and set(before.names).isdisjoint(after.names):
-            return f"it lacks the name {before.names[0]!r}, on which the node's id depends"
+    if is_node and before.role is MEMBER and after.role is not MEMBER:
+        return f"it has the role {after.role} instead of member"
+    if is_node and after.scope is not None:
+        return "it is limited to some actors, and so can serve only a client"
+    is_member = after.role is MEMBER
+    if node_id is not None and not before.node_id_problem(node_id, member=is_member):
+        return (
+            after.node_id_problem(node_id, member=is_member) and f"it does not permit the node id {node_id!r}"
+        )
     return None
 
 

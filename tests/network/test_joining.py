@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import pytest
 
 import casty
+from casty.base import platform
 from casty.network.joining import MetMember, is_own_seed, normalized_host
 from casty.node.address import Address
 from casty.raft_host.members import met_file
@@ -150,3 +152,23 @@ def test_a_seed_on_loopback_at_the_own_port_is_the_node_itself():
     assert not is_own_seed(seed, ["127.0.1.1"], Address("127.0.0.1", 8001))
     assert not is_own_seed(seed, ["127.0.1.1", OTHER], Address(HOME, 8001))
     assert not is_own_seed(seed, [], Address(HOME, 8001))
+
+
+async def test_late_nodes_form_no_second_cluster_while_one_in_memory_is_cut_off():
+    """FORM-16."""
+
+    async def arrive_late():
+        async with contextlib.AsyncExitStack() as stack:
+            late = [
+                await stack.enter_async_context(node(SEED, host=OTHER, port=port, node_id=f"n{port}"))
+                for port in (8002, 8003, 8004)
+            ]
+            await until(lambda: all(each.leader_id == "n1" for each in late))
+            network = platform.current().host.interface.network
+            network.cut(HOME, OTHER)
+            network.cut(OTHER, HOME)
+            await asyncio.sleep(60)
+            assert [each.leader_id for each in late] == [None] * 3
+            assert "it has met n1 of an existing cluster" in await why_not_ready(late[0])
+
+    await beside_first_node(OTHER, arrive_late, insecure=True)

@@ -44,7 +44,9 @@ def revocation_list(ca: Authority) -> bytes:
 
 
 def load(tls: TLS, *, is_node: bool = True) -> Certificates:
-    return Certificates(tls, lambda text, is_problem: None, is_node=is_node)
+    return Certificates(
+        tls, lambda text, is_problem: None, is_node=is_node, node_id=lambda: "web:1" if is_node else None
+    )
 
 
 @pytest.mark.real_time
@@ -192,3 +194,15 @@ def test_a_member_that_its_own_ca_file_rejects_starts_with_a_warning(ca: Authori
     accepting, dialing = certificates.for_accepting(), certificates.for_dialing()
     assert accepting.verify_mode == dialing.verify_mode == ssl.CERT_REQUIRED
     assert dialing.check_hostname
+
+
+@pytest.mark.parametrize("change", ["shared host name", "limited"])
+def test_a_renewal_must_still_permit_the_node(change: str, ca: Authority) -> None:
+    mine = ca.issue("web", "localhost", role="worker")
+    certificates = load(mine)
+    if change == "limited":
+        renew_by_rename(mine, ca.issue("web", role="worker", only=("orders",)))
+    else:
+        renew_by_rename(mine, ca.issue("api", "localhost", role="worker"))
+    certificates.check()
+    assert ("only a client" if change == "limited" else "the node id 'web:1'") in certificates.failure
