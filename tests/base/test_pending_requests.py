@@ -44,7 +44,7 @@ async def test_lookup_ends_when_all_nodes_have_answered_or_soon_after_the_first_
     """
     one, two, three = (cast("Any", object()) for _ in range(3))
     done: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
-    search = Search("x", done)
+    search = Search("x", done, only_singleton=False)
     for number, connection in enumerate((one, two, three)):
         search.asked(connection, number)
     assert search.unanswered() == [(one, 0), (two, 1), (three, 2)]
@@ -59,7 +59,7 @@ async def test_lookup_ends_when_all_nodes_have_answered_or_soon_after_the_first_
     assert done.result().node_id == "a"
 
     done = asyncio.get_running_loop().create_future()
-    search = Search("x", done)
+    search = Search("x", done, only_singleton=False)
     search.asked(one, 1)
     search.asked(two, 2)
     search.answered(two, Found(NodeId("b"), "k"))

@@ -48,7 +48,9 @@ async def test_shutdown_during_lookup_logs_no_asyncio_error() -> None:
     loop = asyncio.get_running_loop()
     reported: list[object] = []
     loop.set_exception_handler(lambda loop, error: reported.append(error))
-    Search("inbox", loop.create_future()).fail(SystemStoppedError("this node has shut down"))
+    Search("inbox", loop.create_future(), only_singleton=False).fail(
+        SystemStoppedError("this node has shut down")
+    )
     assert reported == []
 
 
