@@ -223,7 +223,8 @@ class SingletonRoutes:
         latest = inf if seconds is None else loop.time() + seconds
         deadline = loop.time() + DRAIN_SECONDS
         while loop.time() < deadline and any(route.has_sends for route in self._routes.values()):
-            are_leaving = [each.boot_id in mesh.leaving for each in mesh.routes.to_all("actor", MEMBER)]
+            peers = mesh.routes.to_all("actor", MEMBER)
+            are_leaving = [each.boot_id in mesh.leaving for each in peers if each.hello and each.hello.member]
             if all(are_leaving):
                 return
             if any(are_leaving):

@@ -50,3 +50,26 @@ async def test_sender_that_shuts_down_waits_for_a_graceful_move(cluster: Cluster
     await stopping
     await asyncio.sleep(1)
     assert [number for _, number in handled] == [0, 1]
+
+
+async def test_cluster_that_stops_at_once_does_not_wait_for_a_singleton(cluster: Cluster) -> None:
+    """[ACTOR-54] A non-member that stays cannot run the next instance."""
+
+    class Sink(Actor[int]):
+        async def receive(self, msg: int, ctx: Context[int]) -> None:
+            pass
+
+    class Saver(Sink):
+        def __init__(self, sink: ActorRef[int]) -> None:
+            self.sink = sink
+
+        async def on_stop(self) -> None:
+            await asyncio.sleep(2)
+            await self.sink.send(1)
+
+    async def setup(system: DistributedActorSystem) -> None:
+        await system.spawn(Saver, system.singleton("sink", lambda lease: Sink()))
+
+    await cluster.start(3, setup)
+    async with asyncio.timeout(15):
+        await asyncio.gather(*map(cluster.stop, ("n1", "n2", "n3")))

@@ -21,7 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from tests.simulation.graceful_stops.history import Call, History
-from tests.simulation.graceful_stops.plan import NODES, NON_MEMBERS
+from tests.simulation.graceful_stops.plan import MEMBERS, NODES, NON_MEMBERS
 
 EXPECTED_ERRORS: Final = (
     ActorNotFoundError,
@@ -101,6 +101,12 @@ def check_messages_arrive(history: History) -> Iterator[str]:
             continue
         if call.dead_letter is not None and _may_not_know_of_restart(history, call):
             continue
+        if call.dead_letter is not None and call.traffic.target == "singleton":
+            stopped = [
+                each for each in MEMBERS if history.stops_between(each, call.began_at, call.dead_letter_at)
+            ]
+            if len(stopped) > len(MEMBERS) // 2:  # without a quorum, no member can start the next instance
+                continue
         yield f"a message did not arrive: {call}"
 
 
