@@ -156,7 +156,7 @@ async def valid_hellos_are_answered(env: CaseEnv) -> None:
     expect: a hello in the same lane each time; no ERROR
     why: a node that refuses valid hellos finds no peers
     """
-    scripted = await env.scripted(launch=env.launch("n3"))
+    scripted = await env.scripted(launch=env.launch("n3"), joins_any_cluster=True)
     n1 = scripted.peers[0]
     for vector in valid("meeting"):
         if not vector.is_hello or vector.id == "HELLO-EMPTY-CLUSTER":  # it names another cluster
