@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any, cast
+from unittest.mock import Mock
 
 from casty.base.pending_requests import SWEEP_SIZE_MIN, PendingRequests
 from casty.errors import SystemStoppedError
@@ -42,7 +43,7 @@ async def test_lookup_ends_when_all_nodes_have_answered_or_soon_after_the_first_
     """A lookup that has found an actor waits briefly for other nodes, and picks the match with the
     smallest node id.
     """
-    one, two, three = (cast("Any", object()) for _ in range(3))
+    one, two, three = (Mock(node_id=name) for name in "cba")
     done: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
     search = Search("x", done, only_singleton=False)
     for number, connection in enumerate((one, two, three)):
@@ -54,7 +55,6 @@ async def test_lookup_ends_when_all_nodes_have_answered_or_soon_after_the_first_
     search.answered(three, Found(NodeId("a"), "k"))
     assert done.result() == Found(NodeId("a"), "k")
     search.answered(two, Found(NodeId("0"), "k"))
-    search.conclude()
     search.fail(SystemStoppedError("late"))
     assert done.result().node_id == "a"
 

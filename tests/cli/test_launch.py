@@ -226,7 +226,7 @@ async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> Non
                 assert not liar.peers
             there.signal(signal.SIGTERM)
             assert await there.wait() == 0
-            assert "not liar [CERTIFICATE_MISMATCH, HELLO-9]" in there.log
+            assert "not liar; omit node_id, or use one such as here:1 [CERTIFICATE_MISMATCH" in there.log
 
 
 @pytest.mark.extended

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import traceback
 from contextlib import suppress
@@ -418,8 +419,14 @@ async def test_the_time_limit_interrupts_a_long_replay_and_names_the_function(
         Endless.declare(system, "endless")
 
     async with casty.embedded(tmp_path, setup) as system:
-        await system.ref("endless/1", Endless).ask(None)
-        await until(lambda: "took longer than" in caplog.text)
+        # The interruption could otherwise land in the callback with which Hypothesis times the collector.
+        callbacks = gc.callbacks[:]
+        gc.callbacks.clear()
+        try:
+            await system.ref("endless/1", Endless).ask(None)
+            await until(lambda: "took longer than" in caplog.text)
+        finally:
+            gc.callbacks.extend(callbacks)
     assert f"{__file__}:" in caplog.text and "Endless.run" in caplog.text
 
 
