@@ -13,8 +13,7 @@ that uses it tests `sys.platform` instead, which type checkers understand.
 | An open directory cannot be swapped | | No `dir_fd`, so the handle forbids renaming it |
 | A precise clock that counts a suspend | `CLOCK_MONOTONIC` | `perf_counter` |
 
-Two differences remain on Windows. File modes have no effect, so a file inherits its directory's permissions.
-And a file cannot be removed while it is memory-mapped, so a node unmaps its files when it shuts down.
+One difference remains on Windows. File modes have no effect, so a file inherits its directory's permissions.
 
 The POSIX half of this module documents each function. The Windows half explains only what is different.
 Functions on hot paths are aliases on POSIX, so that they add no Python call.
@@ -45,10 +44,6 @@ if sys.platform != "win32":
         Even on Windows, the file is binary, and can be renamed or removed while it is open.
         """
         return os.open(path, flags, 0o600)
-
-    def open_write_through(path: Path) -> int:
-        """Open an existing file so that each write returns only when the drive has received it."""
-        return os.open(path, os.O_WRONLY | os.O_DSYNC)
 
     def open_lock_file(path: Path) -> int:
         """Open or create a file for `lock`. Close the descriptor before removing the file."""
@@ -202,7 +197,6 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
     _SYNCHRONIZE: Final = 0x0010_0000
     _FILE_SHARE_READ_WRITE: Final = 3
     _FILE_SHARE_DELETE: Final = 4
-    _FILE_FLAG_WRITE_THROUGH: Final = 0x8000_0000
     _FILE_FLAG_BACKUP_SEMANTICS: Final = 0x0200_0000
     _FILE_FLAG_OPEN_REPARSE_POINT: Final = 0x0020_0000
     _FILE_RENAME_INFO_EX: Final = 22
@@ -271,9 +265,6 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
     def open_file(path: str | Path, flags: int) -> int:
         # `os.open` would translate newlines, and forbid renaming or removing the open file.
         return _open(path, flags)
-
-    def open_write_through(path: Path) -> int:
-        return _open(path, os.O_WRONLY, _FILE_FLAG_WRITE_THROUGH)
 
     def open_lock_file(path: Path) -> int:
         # The directory cannot be locked, so removing this file would let a second process in.

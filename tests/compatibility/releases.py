@@ -29,9 +29,6 @@ FOLDER = Path(__file__).parent
 DATA = Path("/data")
 """The data directory on a simulated disk."""
 
-MAPPED_FILES = ("checked", "running")
-"""The files that a node maps into memory. On a simulated disk, only `Disk.map` can reach them."""
-
 
 class Release(NamedTuple):
     """A minor release, with the paths of the files that it wrote."""
@@ -101,12 +98,9 @@ def write_directory(directory: Path, files: Mapping[str, bytes]) -> None:
     disk = _simulated_disk()
     disk.make_directory(directory)
     for name, data in files.items():
-        if name in MAPPED_FILES:
-            disk.map(directory / name, len(data))[:] = data
-        else:
-            fd = disk.create(directory / name)
-            disk.write(fd, data, 0)
-            disk.close(fd)
+        fd = disk.create(directory / name)
+        disk.write(fd, data, 0)
+        disk.close(fd)
 
 
 def write_zip(path: Path, files: Mapping[str, bytes]) -> None:

@@ -67,9 +67,7 @@ async def write_limited_jobs(system: DistributedActorSystem) -> None:
 
 async def save_directory(node: DistributedActorSystem) -> None:
     """Archive the node's files as a crash would leave them: a snapshot, and the log that follows it."""
-    files = read_directory()
-    files |= write_since_0_5.read_mapped_files()
-    write_zip(CURRENT.directory, files)
+    write_zip(CURRENT.directory, read_directory())
 
 
 async def save_job_ids(system: DistributedActorSystem) -> None:

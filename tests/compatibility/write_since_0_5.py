@@ -11,11 +11,10 @@ from unittest.mock import patch
 from casty import DistributedActorSystem, JobContext
 from casty.archive import decisions
 from casty.base import platform
-from casty.testing.sim.files import SimulatedDisk
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
-from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, write_zip
+from tests.compatibility.releases import CURRENT, DATA, write_zip
 
 
 def setup(system: DistributedActorSystem) -> None:
@@ -59,13 +58,6 @@ async def write_host(system: DistributedActorSystem) -> None:
     system.distribute("till", Till, duration=30)
     token = await system.ref("till/1", Till).ask("token")
     await system.ref("cart/shard-token").ask(str(token))
-
-
-def read_mapped_files() -> dict[str, bytes]:
-    """Return the contents of the node's memory-mapped files, which the simulated disk does not list."""
-    disk = platform.current().disk
-    assert isinstance(disk, SimulatedDisk), "this function must run in virtual time"
-    return {name: bytes(disk.mapped[name]) for name in MAPPED_FILES}
 
 
 async def write_archive() -> None:

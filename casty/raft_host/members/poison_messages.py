@@ -1,8 +1,9 @@
 """Detects and quarantines poison messages, which crash the process (ACTOR-86, spec REPLICA-17).
 
-While a message runs, its id is kept in a crash marker: a memory-mapped file that outlives the process.
-After a restart, the member advertises that id. Each member then treats the message as a suspect until it
-has seen it complete. A suspect that causes another crash is quarantined.
+A crash marker tells a restarted member that its previous process crashed, and the member advertises that.
+For a while after any crash, each member writes the id of every message to its own marker before running it.
+The next crash therefore names a message. Each member then treats that message as a suspect until it has seen
+it complete. A suspect that causes another crash is quarantined.
 
 An unrelated `kill -9` must not quarantine a message merely because it runs often. A second crash therefore
 counts only if that member knew of the first one and had not seen the message complete since.
@@ -23,6 +24,7 @@ from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.node.node import Node
+from casty.storage.crash_marker import CLOSED, MARKER, UNKNOWN, CrashMarker, read_or_create
 
 logger = logger_of(__name__)
 
@@ -32,7 +34,7 @@ CRASH_SECONDS: Final = 600
 """How long a crash is remembered. After that, a deployment may have fixed the bug."""
 
 SUSPECT_SECONDS: Final = 60
-"""How long a message remains suspected of having caused a crash.
+"""How long after a crash members record their messages, and suspect the message that it names.
 
 A poison message is retried promptly, so a crash after this period is treated as unrelated.
 """
@@ -43,7 +45,11 @@ CRASHES_MAX: Final = 32
 _CRASH: Final = struct.Struct(">QQ")
 """A crash record: the message id and the Unix time of the restart, in seconds."""
 
-_MARKER_BYTES: Final = 8
+_HISTORY_BYTES: Final = CRASHES_MAX * _CRASH.size
+
+_NO_MESSAGE: Final = 0
+"""The id in the record of a crash whose marker named no message."""
+
 _WAS_SUSPECT: Final = 1
 """Flag bit in a crash marker, set if the message was already a suspect when it started."""
 
@@ -66,62 +72,71 @@ class PoisonDetector(MeshObserver):
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self._node = node
         self._platform = platform.current()
-        self._marker = memoryview(bytearray(_MARKER_BYTES)).cast("Q")
+        self._disk = self._platform.disk or Disk()
+        self._marker = CrashMarker(self._disk, offset=0)
+        self._is_recording = False
         self._own: list[tuple[int, int]] = []
         self._suspects: dict[int, int] = {}
         self._quarantined: dict[int, int] = {}
         """Maps the id of each quarantined message to the time of the crash that it caused."""
         self._all: set[tuple[int, int]] = set()
         mesh.subscribe(self)
-        node.on_tick(self._forget_old)
+        node.on_tick(self._tick)
 
     def open(self, directory: Path) -> None:
         """Load the crash marker and history left by the previous process. The directory must be locked."""
+        path = directory / FILE
         try:
-            data = (self._platform.disk or Disk()).map(
-                directory / FILE, _MARKER_BYTES + CRASHES_MAX * _CRASH.size
-            )
+            self._load(read_or_create(self._disk, path, MARKER.size + _HISTORY_BYTES))
+            self._marker.open(path, b"".join(_CRASH.pack(*crash) for crash in self._own))
         except OSError as error:
             logger.warning("%s cannot detect poison messages: %s", self._node.known_as, error)
-            return
-        self._marker = data[:_MARKER_BYTES].cast("Q")
-        if self._marker[0]:
+
+    def _load(self, data: bytes) -> None:
+        (marker,) = MARKER.unpack_from(data)
+        self._own = list(_CRASH.iter_unpack(data[MARKER.size :][:_HISTORY_BYTES]))
+        if marker not in (CLOSED, UNKNOWN):
             text = "the previous process of %s died while a replicated actor was handling message %016x"
-            logger.warning(text, self._node.known_as, self._marker[0] & ~_WAS_SUSPECT)
-            latest = _CRASH.pack(self._marker[0], max(0, int(self._platform.time())))
-            data[_MARKER_BYTES:] = latest + bytes(data[_MARKER_BYTES : -_CRASH.size])
-            self._marker[0] = 0
-        self._own = list(_CRASH.iter_unpack(data[_MARKER_BYTES:]))
+            logger.warning(text, self._node.known_as, marker & ~_WAS_SUSPECT)
+        if marker != CLOSED:
+            latest = _NO_MESSAGE if marker == UNKNOWN else marker, max(1, int(self._platform.time()))
+            self._own = [latest, *self._own[:-1]]
         self._learn(self.recent())
 
-    def close(self) -> None:
-        """Unmap the marker file. Until then, Windows cannot remove or rename the data directory."""
-        self._marker = memoryview(bytearray(_MARKER_BYTES)).cast("Q")
+    async def close(self) -> None:
+        """Record that this process has not crashed."""
+        await self._marker.close()
 
     def recent(self) -> bytes:
         """Return this member's recent crashes, encoded for the handshake."""
-        return b"".join(
-            _CRASH.pack(marker, time) for marker, time in self._own if marker and self._counts(time)
-        )
+        # An unused record has the time 0, which is recent for a machine whose clock has not been set.
+        return b"".join(_CRASH.pack(marker, time) for marker, time in self._own if time and self._counts(time))
 
     def peer_up(self, connection: Connection) -> None:
         hello = connection.hello
         if hello is not None and hello.member:
             with contextlib.suppress(struct.error):
-                self._learn(hello.crashes[: CRASHES_MAX * _CRASH.size])
+                self._learn(hello.crashes[:_HISTORY_BYTES])
 
     def _learn(self, crashes: bytes) -> None:
         for marker, time in set(_CRASH.iter_unpack(crashes)) - self._all:
             self._all.add((marker, time))
-            known = self._quarantined if marker & _WAS_SUSPECT else self._suspects
-            known[marker & ~_WAS_SUSPECT] = time
+            if marker != _NO_MESSAGE:
+                known = self._quarantined if marker & _WAS_SUSPECT else self._suspects
+                known[marker & ~_WAS_SUSPECT] = time
         self._forget_old()
 
     def _counts(self, time: int, seconds: int = CRASH_SECONDS) -> bool:
         return abs(self._platform.time() - time) < seconds
 
+    def _tick(self) -> None:
+        # If `leave` could not write, as on a full disk, a later crash would be blamed on a finished message.
+        self._marker.clear()
+        self._forget_old()
+
     def _forget_old(self) -> None:
         if self._all:
+            self._is_recording = any(self._counts(time, SUSPECT_SECONDS) for _, time in self._all)
             self._all = {(marker, time) for marker, time in self._all if self._counts(time)}
             self._quarantined = {each: time for each, time in self._quarantined.items() if self._counts(time)}
             self._suspects = {
@@ -147,17 +162,17 @@ class PoisonDetector(MeshObserver):
         return None
 
     def enter(self, message_id: int) -> bool:
-        """Record which message is about to run, so that a crash before `leave` can be attributed to it.
+        """After a recent crash, record which message is about to run, so that another crash can name it.
 
         Returns False if the message is quarantined and must not run.
         """
         if message_id in self._quarantined:
             return False
-        if self._suspects.pop(message_id, None) is None:
-            self._marker[0] = message_id
-        else:
-            self._marker[0] = message_id | _WAS_SUSPECT
+        if self._is_recording:
+            is_suspect = self._suspects.pop(message_id, None) is not None
+            self._marker.set(message_id | _WAS_SUSPECT if is_suspect else message_id)
         return True
 
     def leave(self) -> None:
-        self._marker[0] = 0
+        if self._is_recording:
+            self._marker.clear()

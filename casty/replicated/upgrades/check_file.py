@@ -3,12 +3,15 @@
 A `CheckRecord` describes that version. The file also holds *crash markers*: numbers that identify the work that
 was running when a process died, so that the next process can avoid it.
 
-The file is memory-mapped. It starts with a header of 64-bit slots:
+A process writes markers only if the previous one crashed. It then does so until it stops, because a scan can
+take any time to return to the work that caused the crash.
+
+The file starts with a header of 64-bit slots:
 
 | Slot | Contents |
 |---|---|
 | 0 | The offset and size of the `CheckRecord`, 32 bits each. The offset counts from the end of the header. |
-| 1 | The crash marker of the work that is running, or 0. |
+| 1 | The `CrashMarker`, which may name the work that is running. |
 | 2 to 15 | The markers of the work that was running when earlier processes crashed. |
 
 A new record never overlaps the current one, and slot 0 changes only after the record is on the disk. A power
@@ -18,10 +21,10 @@ failure therefore leaves one of the two intact.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from struct import Struct
 from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
 
@@ -30,17 +33,16 @@ from casty.base.disk import Disk
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.serialization.packing import pack, unpack
+from casty.storage.crash_marker import CLOSED, UNKNOWN, CrashMarker, read_or_create
 
 logger = logger_of(__name__)
 
 FILE: Final = "checked"
 
-_LOCATION: Final = 0
-_RUNNING: Final = 1
-_CRASHES: Final = 2
-_HEADER_BYTES: Final = 8 * 16
+_HEADER: Final = Struct("=16Q")
+_LOCATION: Final = Struct("=Q")
+_CRASHES: Final = Struct("=14Q")
 _CRC_BYTES: Final = 4
-_BODY_BYTES_MAX: Final = 64 << 20
 
 _LAYOUT: Final = "record/1"
 
@@ -70,9 +72,10 @@ class CheckFile:
 
     def __init__(self) -> None:
         self.record = CheckRecord()
-        self._disk = Disk()
+        self._disk = platform.current().disk or Disk()
         self._path: Path | None = None
-        self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        self._marker = CrashMarker(self._disk, offset=_LOCATION.size)
+        self._is_recording = False
         self._location = slice(0, 0)
         """The bytes after the header that the saved record occupies."""
         self._saving: asyncio.Future[None] | None = None
@@ -84,49 +87,37 @@ class CheckFile:
         The directory must already be locked. If the file cannot be opened, log a warning and continue without
         it.
         """
-        self._disk = platform.current().disk or Disk()
-        self._path = directory / FILE
+        path = directory / FILE
         try:
-            self._map(0)
-            self.record = self._load_record() or CheckRecord()
+            data = read_or_create(self._disk, path, _HEADER.size)
+            slot, marker, *crashes = _HEADER.unpack_from(data)
+            if marker not in (CLOSED, UNKNOWN):
+                crashes = [marker, *crashes[:-1]]
+            # What was read still holds if the write below fails, as it may on a full disk.
+            self.record = self._load_record(slot, data[_HEADER.size :]) or CheckRecord()
+            self._fatal = {work for work, count in Counter(crashes).items() if work and count > 1}
+            self._marker.open(path, _CRASHES.pack(*crashes))
         except OSError as error:
             logger.warning("cannot open the compatibility check's file, so results will not be kept: %s", error)
-            self._path = None
             return
-        header = self._header
-        if header[_RUNNING]:
-            header[_CRASHES:] = header[_RUNNING:-1]
-            header[_RUNNING] = 0
-        self._fatal = {marker for marker, count in Counter(header[_CRASHES:]).items() if marker and count > 1}
+        self._path = path
+        self._is_recording = marker != CLOSED
 
     async def close(self) -> None:
-        """Finish any `save`, and unmap the file so that Windows can remove or rename its directory."""
+        """Finish any `save`, and record that this process has not crashed."""
         self._path = None
-        self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
         await self._finish_saving()
+        await self._marker.close()
 
     async def _finish_saving(self) -> None:
         """Wait for the thread of an earlier `save`, which keeps writing even if its caller was cancelled."""
         if self._saving is not None and not self._saving.done():
             await asyncio.wait([self._saving])
 
-    def _map(self, size: int) -> memoryview:
-        """Memory-map the file's header and the `size` bytes after it, extending the file if necessary."""
-        assert self._path is not None, "the file is open"
-        memory = self._disk.map(self._path, _HEADER_BYTES + size)
-        self._header = memory[:_HEADER_BYTES].cast("Q")
-        return memory
-
-    def _read(self, location: slice) -> bytes:
-        """Return the bytes at `location`, counted from the header's end, or b"" if beyond the size limit."""
-        if location.stop > _BODY_BYTES_MAX:
-            return b""
-        return bytes(self._map(location.stop)[_HEADER_BYTES:][location])
-
-    def _load_record(self) -> CheckRecord | None:
-        offset, size = divmod(self._header[_LOCATION], 1 << 32)
+    def _load_record(self, slot: int, body: bytes) -> CheckRecord | None:
+        offset, size = divmod(slot, 1 << 32)
         location = slice(offset, offset + size)
-        data = self._read(location)
+        data = body[location]
         checksum, payload = data[:_CRC_BYTES], data[_CRC_BYTES:]
         if not payload or crc32(payload) != int.from_bytes(checksum):
             return None
@@ -149,44 +140,41 @@ class CheckFile:
         data = crc32(payload).to_bytes(_CRC_BYTES) + payload
         offset = 0 if len(data) <= self._location.start else self._location.stop
         location = slice(offset, offset + len(data))
-        try:
-            memory = self._map(max(location.stop, self._location.stop))
-        except OSError as error:
-            _log_failure_to_save(error)
-            return
-        self._saving = run_in_thread(self._write, self._path, memory, location, data)
+        self._saving = run_in_thread(self._write, self._path, location, data)
         await asyncio.shield(self._saving)
 
-    def _write(self, path: Path, memory: memoryview, location: slice, data: bytes) -> None:
+    def _write(self, path: Path, location: slice, data: bytes) -> None:
         """Write an encoded record to unused space in the file, point the header at it, and zero the old one.
 
         A crash therefore leaves either the old record or the new one. This runs in a thread, and only logs a
         failure to write.
         """
-        slot = location.start << 32 | len(data)
-        body = memory[_HEADER_BYTES:]
+        disk = self._disk
         previous = self._location
         try:
-            self._disk.write_mapped(path, _HEADER_BYTES + location.start, data)
-            self._disk.write_mapped(path, 8 * _LOCATION, slot.to_bytes(8, sys.byteorder))
-            self._location = location
+            fd = disk.open(path)
+            try:
+                disk.write(fd, data, _HEADER.size + location.start)
+                disk.sync_data(fd)
+                disk.write(fd, _LOCATION.pack(location.start << 32 | len(data)), 0)
+                self._location = location
+                disk.sync_data(fd)
+                # The old record has checksums of keys, which should not outlive the erasure of their actors.
+                disk.write(fd, bytes(previous.stop - previous.start), _HEADER.size + previous.start)
+            finally:
+                disk.close(fd)
+            disk.sync_directory(path.parent)  # `open` may have created the file
         except OSError as error:
-            _log_failure_to_save(error)
-            return
-        # The old record has checksums of keys, which should not outlive the erasure of their actors.
-        body[previous] = bytes(previous.stop - previous.start)
+            logger.warning("cannot save the compatibility check, so the next start repeats it: %s", error)
 
     def set_running(self, marker: int) -> None:
-        """Write a crash marker that identifies the work that is about to run, or 0 once it has finished.
+        """Report the work that is about to run, or 0 once it has finished.
 
-        If the process crashes meanwhile, the next one finds the marker in the file.
+        If the previous process crashed, and this one crashes meanwhile, the next finds `marker` in the file.
         """
-        self._header[_RUNNING] = marker
+        if self._is_recording:
+            self._marker.set(marker or UNKNOWN)
 
     def is_fatal(self, marker: int) -> bool:
         """Return whether at least two earlier processes crashed during the work that `marker` identifies."""
         return marker in self._fatal
-
-
-def _log_failure_to_save(error: OSError) -> None:
-    logger.warning("cannot save the compatibility check, so the next start repeats it: %s", error)

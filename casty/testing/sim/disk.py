@@ -50,8 +50,6 @@ class HostDisk:
             names.update(found)
         disk.pending_names = list(self.files.pending_names)
         disk.inode_number = self.files.inode_number
-        disk.mapped = {name: data.copy() for name, data in self.files.mapped.items()}
-        disk.durable_mapped = dict(self.files.durable_mapped)
         self.files = disk
         return disk
 
@@ -67,9 +65,7 @@ class HostDisk:
             content = _kept(file, self.random)
             after.durable_names[name] = File(content, content)
         after.cached_names = dict(after.durable_names)
-        after.durable_mapped = dict(self.files.durable_mapped)
         after.inode_number = self.files.inode_number
-        after.mapped = {name: bytearray(data) for name, data in after.durable_mapped.items()}
         self.files = after
 
 

@@ -26,13 +26,13 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
     Between two syncs, the header and the rest of the file may reach the disk in either order.
     """
     synced: list[bytes] = []
-    write_mapped = Disk.write_mapped
+    sync_data = Disk.sync_data
 
-    def write_and_copy(disk: Disk, path: Path, offset: int, data: bytes) -> None:
-        write_mapped(disk, path, offset, data)
-        synced.append(path.read_bytes())
+    def sync_and_copy(disk: Disk, fd: int) -> None:
+        sync_data(disk, fd)
+        synced.append((tmp_path / FILE).read_bytes())
 
-    monkeypatch.setattr(Disk, "write_mapped", write_and_copy)
+    monkeypatch.setattr(Disk, "sync_data", sync_and_copy)
     crashed = tmp_path / "crashed"
     crashed.mkdir()
     file = opened(tmp_path)
@@ -50,7 +50,7 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
         assert opened(crashed).record == new
 
 
-@pytest.mark.parametrize("operation", ["map", "write_mapped"])
+@pytest.mark.parametrize("operation", ["open", "write", "sync_data"])
 async def test_failed_save_is_logged_and_keeps_the_old_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, operation: str
 ) -> None:
@@ -85,7 +85,7 @@ async def test_file_that_cannot_be_opened_keeps_the_record_in_memory(
 
 
 async def test_damaged_header_reads_as_no_record_and_does_not_grow_the_file(tmp_path: Path) -> None:
-    """[ACTOR-96] A header that claims a huge record must not make the member fill its disk to map it."""
+    """[ACTOR-96] A header that claims a huge record must not make the member fill its disk or its memory."""
     header = memoryview(bytearray(128)).cast("Q")
     header[0] = 1 << 62 | 1 << 30
     (tmp_path / FILE).write_bytes(header)
@@ -94,3 +94,26 @@ async def test_damaged_header_reads_as_no_record_and_does_not_grow_the_file(tmp_
     await file.save(CheckRecord(b"storage", b"fingerprints", unreadable=[]))
     assert opened(tmp_path).record == file.record
     assert (tmp_path / FILE).stat().st_size < 1000
+
+
+async def test_work_is_recorded_only_after_a_crash(tmp_path: Path) -> None:
+    """[ACTOR-96] Otherwise, every scan would block the event loop while the file system is frozen."""
+    await opened(tmp_path).close()
+    file = opened(tmp_path)
+    before = (tmp_path / FILE).read_bytes()
+    file.set_running(77)
+    assert (tmp_path / FILE).read_bytes() == before
+    for _ in range(2):
+        file = opened(tmp_path)
+        assert not file.is_fatal(77)
+        file.set_running(77)
+    assert opened(tmp_path).is_fatal(77)
+
+
+def test_crashes_between_pieces_of_work_blame_none(tmp_path: Path) -> None:
+    """[ACTOR-96]"""
+    for _ in range(4):
+        file = opened(tmp_path)
+        file.set_running(77)
+        file.set_running(0)
+    assert not opened(tmp_path).is_fatal(77)

@@ -96,7 +96,7 @@ class Hostile(ReplicatedActor[Message]):
 def _crash(node: Node) -> None:
     """Simulate a crash of the node's process at this point.
 
-    Python must finish the current event loop iteration, so its network and mapped-file writes are discarded.
+    Python must finish the current event loop iteration, so its network and disk writes are discarded.
     """
     world = node.world
     process = node.process
@@ -104,7 +104,7 @@ def _crash(node: Node) -> None:
         return
     node.has_crashed = True
     world.counts["crashes in a message"] += 1
-    process.files.mapped = {name: data.copy() for name, data in process.files.mapped.items()}
+    vars(process.files)["write"] = lambda fd, data, offset: None
     for end in node.host.interface.ends:
         vars(end)["write"] = len
     process.pause(1.0)
