@@ -151,8 +151,8 @@ async def test_bad_requests_and_idle_connections_do_not_block_health_probes(
     async with node(size=1) as system:
         port = await system.serve_http("127.0.0.1:0")
         idle = [await asyncio.open_connection(*port) for _ in range(10)]
-        assert await request(port, b"x" * 100_000) == b""
-        for data in (b"", b"\xff\x00", b"GET"):
+        assert (await request(port, b"x" * 100_000)).startswith(b"HTTP/1.1 414")
+        for data in (b" ", b"\xff\x00", b"GET"):
             assert (await request(port, data + b"\r\n\r\n")).startswith(b"HTTP/1.1 40")
         assert await get(port, "/livez") == (200, "ok\n")
         assert await within(idle[0][0].read()) == b""
