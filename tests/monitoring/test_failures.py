@@ -133,9 +133,12 @@ async def unreadable_state(watched: Watched) -> None:
 
 
 async def full_outbox(watched: Watched) -> None:
+    operator = watched.system.ref("$replicas", node=await watched.cluster.leader())
+    await operator.ask({"op": "pause", "name": "it"})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_writes, "OUTBOX_MAX", 0)
-        await watched.ask(do(lambda self, ctx: ctx.ref("it/2").send(ADD)))
+        patch.setattr(client_writes, "OUTBOX_MAX", 1)
+        for _ in range(2):
+            await watched.ask(do(lambda self, ctx: ctx.ref("it/2").send(ADD)))
 
 
 async def failed_job(watched: Watched) -> None:

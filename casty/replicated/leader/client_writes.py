@@ -283,10 +283,10 @@ class ClientWrites:
         status, data, writes, sent, _, _ = result
         if status == FAILED:
             return self._fail(Response(status, data))
-        overloaded = self._outbox_failure(sent) if sent else None
+        refusal = self._outbox_failure(sent) if sent else None
         # An oversized transaction reports its size instead, because retrying it would not help.
-        if overloaded and pipeline.pending.complete(writes) + len(data) <= pipeline.bytes_max:
-            return self._fail(overloaded)
+        if refusal and pipeline.pending.complete(writes) + len(data) <= pipeline.bytes_max:
+            return self._fail(refusal)
         priority = priority_of(address, message)
         try:
             pipeline.commit(writes, priority, reply_bytes=len(data), sent=sent, max_bytes=pipeline.bytes_max)
@@ -309,11 +309,28 @@ class ClientWrites:
         return response
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
-        """Return a failure if a receiver's outbox backlog is full. Job results are exempt from the limit."""
-        for receiver in {channel.receiver: None for channel in sent if not is_reserved(channel.sender)}:
-            size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
-            if size >= OUTBOX_MAX:
+        """Return a failure if `sent` would take a receiver's backlog over the limit. Job results are exempt.
+
+        `sent` has the channel of each message.
+        """
+        counts: dict[str, int] = {}
+        for channel in sent:
+            if not is_reserved(channel.sender):
+                counts[channel.receiver] = counts.get(channel.receiver, 0) + 1
+        for receiver, count in counts.items():
+            # This never fits, so it must not get an error that invites a retry.
+            if count > OUTBOX_MAX:
                 return failure(
-                    OVERLOADED, f"{size:,} messages queued for {receiver}; see `casty actors outbox`"
+                    "MessageTooLargeError",
+                    f"the transaction sends {count:,} messages to {receiver}; the limit is {OUTBOX_MAX:,}, "
+                    "so split the work across several messages",
+                )
+        for receiver, count in counts.items():
+            size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
+            if size + count > OUTBOX_MAX:
+                return failure(
+                    OVERLOADED,
+                    f"{size:,} messages queued for {receiver}, and {count:,} more would exceed the limit of "
+                    f"{OUTBOX_MAX:,}; see `casty actors outbox`",
                 )
         return None
