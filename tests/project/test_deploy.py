@@ -75,6 +75,12 @@ def test_the_grace_period_covers_the_deadline_of_a_shutdown(path: str, setting: 
     assert min(map(int, periods)) > shutdown_timeout + RESERVED_SECONDS
 
 
+@pytest.mark.parametrize("unit", ["casty.service", "casty-worker.service"])
+def test_units_let_the_process_read_its_own_metrics(unit: str) -> None:
+    """Without /proc/stat, prometheus_client silently omits every `process_*` metric."""
+    assert "ProcSubset=pid" not in (DOCS / "deploy" / unit).read_text().splitlines()
+
+
 def test_the_manual_states_the_cutoffs_of_a_shutdown() -> None:
     page = (DOCS / "guides/application.md").read_text()
     *cutoffs, _connections = [int(seconds or 0) for seconds in re.findall(r"\| \*T\*(?: \+ (\d+))? \|", page)]
