@@ -12,7 +12,7 @@ from itertools import pairwise
 import pytest
 
 import casty
-from casty.archive import archiver, chains, decisions
+from casty.archive import chains, decisions, schedule
 from casty.archive.renewals import is_renewal
 from casty.cluster.system import parts_of
 from casty.raft.types import Entry, EntryKind, Millis, Term
@@ -87,7 +87,7 @@ async def test_renewals_are_deferred_but_never_omitted(
     once many have accumulated.
     """
     if trigger == "many entries":
-        monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 20)
+        monkeypatch.setattr(schedule, "SEGMENT_ENTRIES", 20)
     kept_entries = 100 if trigger == "few kept entries" else 5000
     system = await cluster.start(1, setup_notes, archive=URL, kept_entries=kept_entries)
     await asyncio.sleep(2)
@@ -138,7 +138,7 @@ async def test_renewals_make_no_daily_chain_due(
     Acquiring the lease causes one, and so does the next ordinary write. The test shortens a day to 20 seconds.
     """
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
-    monkeypatch.setattr(archiver, "SEGMENT_ENTRIES", 3)
+    monkeypatch.setattr(schedule, "SEGMENT_ENTRIES", 3)
     system = await cluster.start(3, setup_notes, archive=URL)
     await asyncio.sleep(2)
     await hold_lease(cluster)
@@ -181,8 +181,8 @@ async def test_chain_that_cannot_be_restored_is_replaced(
 
     If all files are intact, it takes no new backup, and a new leader reads each segment only once.
     """
-    monkeypatch.setattr(archiver, "LISTING_SECONDS", 5.0)
-    monkeypatch.setattr(archiver, "SEGMENT_SECONDS", 1.0)
+    monkeypatch.setattr(schedule, "LISTING_SECONDS", 5.0)
+    monkeypatch.setattr(schedule, "SEGMENT_SECONDS", 1.0)
     system = await cluster.start(1, setup_notes, archive=URL)
     for number in range(3):
         await asyncio.sleep(2)

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from casty.archive import archiver, chains, decisions, retention
+from casty.archive import chains, decisions, retention, schedule
 from casty.archive.calls import BucketCalls
 from casty.archive.chains import MAIN, Chain, StartMarker
 from casty.archive.decisions import DAY_MS
@@ -209,7 +209,7 @@ async def test_erased_data_leaves_the_archive_of_an_idle_cluster(
     """
     monkeypatch.setattr(decisions, "DAY_MS", 20_000)
     monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
-    monkeypatch.setattr(archiver, "LISTING_SECONDS", 2.0)
+    monkeypatch.setattr(schedule, "LISTING_SECONDS", 2.0)
     system = await cluster.start(1, setup_notes, archive=URL, archive_days=3)
     await asyncio.sleep(2)
     await write(system, "a note")

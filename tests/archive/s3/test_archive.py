@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 
 import casty
-from casty.archive import archiver
+from casty.archive import schedule
 from tests.archive.s3.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedFS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -57,7 +57,7 @@ def assert_no_secret(text: str) -> None:
 
 @pytest.fixture(autouse=True)
 def frequent_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archiver, "SEGMENT_SECONDS", 0.2)
+    monkeypatch.setattr(schedule, "SEGMENT_SECONDS", 0.2)
 
 
 @pytest.fixture(autouse=True)

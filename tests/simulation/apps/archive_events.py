@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from unittest.mock import patch
 
-from casty.archive import archiver
+from casty.archive import schedule
 from casty.cli.admin.progress import run_scan
 from tests.cluster.inside import node_parts
 from tests.simulation.apps import archive_restores, bucket, health, load
@@ -29,7 +29,7 @@ def short_intervals(settings: Archive | None) -> Generator[None]:
     """Make the archiver upload log segments at the interval in `settings`, so that a short run has many."""
     with contextlib.ExitStack() as patches:
         if settings is not None:
-            patches.enter_context(patch.object(archiver, "SEGMENT_SECONDS", settings.segment_seconds))
+            patches.enter_context(patch.object(schedule, "SEGMENT_SECONDS", settings.segment_seconds))
         yield
 
 
