@@ -1,0 +1,60 @@
+"""A lost lease raises `LeaseLostError` in its block, unless something else has cancelled the task too."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from casty import LeaseLostError
+
+pytestmark = pytest.mark.extended
+
+
+async def survive_a_task_group():
+    """On Python 3.12, this leaves the task's count of cancellations too high."""
+
+    async def fail():
+        raise ValueError
+
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+
+async def clean_up_slowly():
+    try:
+        await asyncio.sleep(600)
+    finally:
+        await asyncio.sleep(30)
+
+
+async def clean_up_in_a_task_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(clean_up_slowly())
+
+
+async def clean_up_in_gather():
+    await asyncio.gather(clean_up_slowly())
+
+
+@pytest.mark.parametrize("work", [clean_up_slowly, clean_up_in_a_task_group, clean_up_in_gather])
+@pytest.mark.parametrize("cancel_at", [None, 0, 10], ids=["only lost", "cancelled first", "cancelled later"])
+@pytest.mark.parametrize("has_survived", [False, True])
+async def test_a_lost_lease_is_told_apart_from_a_cancellation(cluster, work, cancel_at, has_survived):
+    """[ACTOR-51] A loop that catches `LeaseLostError` must neither end in silence nor ignore a shutdown."""
+    system = await cluster.start(1)
+
+    async def hold():
+        async with system.lease("reports", duration=2):
+            if has_survived:
+                await survive_a_task_group()
+            await work()
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    if cancel_at is not None:
+        await asyncio.sleep(cancel_at)
+        holder.cancel()
+    with pytest.raises(LeaseLostError if cancel_at is None else asyncio.CancelledError):
+        await holder
