@@ -20,6 +20,8 @@ pytestmark = pytest.mark.extended
 
 NEVER_AWAITED = r"helper\(\) was never awaited"
 
+CAUGHT: list[Exception] = []
+
 
 async def helper() -> None:
     pass
@@ -44,6 +46,11 @@ class Counter(casty.ReplicatedActor[str]):
             forget()
         if "keep" in step:
             _kept = helper()
+        if "log" in step:
+            try:
+                int(msg)
+            except ValueError as error:
+                CAUGHT.append(error)  # as a log record would
         if "close" in step:
             helper().close()
         if "collect" in step:
@@ -63,10 +70,11 @@ def declare(system: casty.DistributedActorSystem) -> None:
 async def test_forgotten_await_rolls_back_every_time(cluster: Cluster) -> None:
     """[ACTOR-41] Neither the program's filters nor an earlier warning from the same line hide the mistake."""
     counter = (await cluster.start(1, declare)).ref("counter/a", Counter)
+    messages = ("forget", "forget", "keep", "keep+log", "forget+reject", "forget add", "add forget")
     with warnings.catch_warnings(record=True):
         for action in ("default", "ignore", "error"):
             warnings.simplefilter(action)
-            for message in ("forget", "forget", "keep", "forget+reject", "forget add", "add forget"):
+            for message in messages:
                 with pytest.raises(casty.ActorFailedError, match=NEVER_AWAITED):
                     await counter.ask(message)
                 if action == "default":
