@@ -7,6 +7,7 @@ import gc
 import itertools
 import traceback
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -483,3 +484,42 @@ async def test_status_cannot_be_set_in_an_action_that_replays_skip(app: Applicat
     with expect_failure(RuntimeError, match="after the step"):
         await app.start(run)
         await app.cluster.advance(hours=1)
+
+
+@dataclass(frozen=True)
+class Weigh(casty.Job[str]):
+    grams: float
+
+
+def quotes(*labels: str) -> Function:
+    async def run(flow: Flow) -> object:
+        receipts = await flow.jobs("quote", [Work(label) for label in labels])
+        await flow.sleep("wait", HOUR)
+        return {label: receipt.label for label, receipt in zip(labels, receipts, strict=False)}
+
+    return run
+
+
+@pytest.mark.parametrize("labels", ["ba", "ac", "a", "abc", ""])
+async def test_a_changed_list_of_jobs_stops_the_instance_until_it_is_restored(
+    app: Application, labels: str
+) -> None:
+    await app.start(quotes("a", "b"))
+    await app.deploy(quotes(*labels))
+    with expect_failure(RuntimeError, match="passes .* to the step 'quote'"):
+        await app.cluster.advance(hours=2)
+    await app.deploy(quotes("a", "b"))
+    await app.retry_dead_letters()
+    assert await app.result() == {"a": "a", "b": "b"}
+
+
+async def test_jobs_that_do_not_equal_their_copies_still_match(app: Application) -> None:
+    async def run(flow: Flow) -> object:
+        return await flow.jobs("weigh", [Weigh(float("nan"))])
+
+    async def weigh(job: Weigh, ctx: JobContext) -> str:
+        return str(job.grams)
+
+    await app.start(run)
+    app.system.worker(Weigh, weigh)
+    assert await app.result() == ["nan"]
