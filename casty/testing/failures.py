@@ -6,6 +6,7 @@ import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Literal
 
 from casty.base.exceptions import leaves_of, line_of, message_of
 from casty.errors import (
@@ -108,9 +109,8 @@ class FailureMonitor:
     def __init__(self) -> None:
         self.pending: AssertionError | None = None
         """The error that `check` will raise."""
-        self.expects_faults = False
-        """Whether faults are injected at random, so that they may also explain ambiguous errors."""
-        self.has_excused_ambiguous_error = False
+        self.faults: Literal["none", "scripted", "random"] = "scripted"
+        """Which faults the test may inject. Random ones also explain ambiguous errors."""
         self._has_failed = False
         self._exceptions: dict[tuple[str | None, str], BaseException] = {}
 
@@ -126,25 +126,22 @@ class FailureMonitor:
             raise error
 
     def excuse(self, error: BaseException) -> bool:
-        """Decide whether faults explain an exception, or all exceptions in a group, and record any doubt.
+        """Decide whether faults explain an exception, or all exceptions in a group.
 
         Two errors are ambiguous, because a bug causes them just as well: a wait for a lease that timed out, and
         the failure of an actor that got one of FAULT_ERRORS, as it would from a misspelled `lookup`.
         """
-        return all(map(self._excuse_one, leaves_of(error)))
+        return self.faults != "none" and all(map(self._excuse_one, leaves_of(error)))
 
     def _excuse_one(self, error: BaseException) -> bool:
         if isinstance(error, FAULT_ERRORS):
             return True
         self._link_cause(error)
-        if not self.expects_faults:
+        if self.faults != "random":
             return False
         if isinstance(error, ActorFailedError) and error.effect == "maybe":
-            is_excused = error.__cause__ is not None and self.excuse(error.__cause__)
-        else:
-            is_excused = isinstance(error, WaitTimeoutError)
-        self.has_excused_ambiguous_error |= is_excused
-        return is_excused
+            return error.__cause__ is not None and self.excuse(error.__cause__)
+        return isinstance(error, WaitTimeoutError)
 
     def actor_failed(self, address: str, error: BaseException) -> None:
         if not self.excuse(error):

@@ -57,11 +57,10 @@ def run_with_faults(
     - A message never takes effect after a later query from the same node.
 
     After the faults stop, all members must converge on the same state. The state of an apply callback is
-    compared through its snapshots, ignoring the order of items. To compare the order too, use `check`.
+    compared through its snapshots. Only the items of dicts and sets may be in another order.
 
-    A fault can also cause `ActorFailedError`, by failing a call that the asked actor makes, or make a wait for
-    a lease time out. A bug in the actor, such as a misspelled name, looks the same. So the first time that
-    either happens, the workload runs once more, without faults or `check`, and must not fail in that way.
+    A bug, such as a misspelled name or a missing reply, causes the same errors as a fault. So the workload
+    also runs once without faults or `check`. In that run, no operation may raise and no actor may fail.
 
     Any exception is annotated with the failing seed and the most recent events.
 
@@ -78,6 +77,7 @@ def run_with_faults(
 
     Raises:
         AssertionError: A guarantee was violated, or the members' states differ.
+        ValueError: `seeds` is empty.
 
     Example:
         >>> from casty import ReplicatedActor
@@ -93,13 +93,14 @@ def run_with_faults(
         ...     await system.ref("counter", Counter).ask(random.randint(1, 9))
         >>> run_with_faults(setup, add, seeds=[0], seconds=1)
     """
-    has_run_without_faults = False
+    seed = None
     for seed in seeds:
-        trial = _Trial(setup, operation, check, seed, size, seconds, on_members, has_faults=True)
-        _run_trial(trial)
-        if trial.needs_run_without_faults and not has_run_without_faults:
-            _run_trial(_Trial(setup, operation, None, seed, size, seconds, on_members, has_faults=False))
-            has_run_without_faults = True
+        _run_trial(_Trial(setup, operation, check, seed, size, seconds, on_members, has_faults=True))
+    if seed is None:
+        msg = f"seeds={seeds!r} is empty, so nothing was tested; pass at least one seed, such as seeds=[0]"
+        raise ValueError(msg)
+    # This run comes last, so that it cannot disturb the counts that `operation` keeps for `check`.
+    _run_trial(_Trial(setup, operation, None, seed, size, seconds, on_members, has_faults=False))
 
 
 def _run_trial(trial: _Trial) -> None:
@@ -128,7 +129,6 @@ class _Trial:
     seconds: float
     on_members: bool
     has_faults: bool
-    needs_run_without_faults: bool = False
     cluster: Cluster = field(default_factory=Cluster)
     recorder: Recorder = field(default_factory=Recorder)
 
@@ -141,8 +141,8 @@ class _Trial:
         kinds = random.sample(FAULTS, random.randint(2, len(FAULTS)))
         faults = Faults(computers, self.seed, kinds, random.choice((0.5, 2.0)), random.choice((0.5, 2.0)))
         with TraceHandler(computers, logging.WARNING):
+            _failure_monitor().faults = "random" if self.has_faults else "none"
             if self.has_faults:
-                _failure_monitor().expects_faults = True
                 faults.start()
             callers = [self._repeat(f"caller {number}", self._call, system) for number in range(CALLERS)]
             await asyncio.gather(*callers, self._repeat("reader", self._read, system))
@@ -152,7 +152,6 @@ class _Trial:
             await self._compare_states()
             await self._run_check(system)
             self._require_no_violation()
-        self.needs_run_without_faults = _failure_monitor().has_excused_ambiguous_error
 
     async def _run_check(self, system: DistributedActorSystem) -> None:
         """Call the user's check, once every node can reach every member again."""
@@ -237,7 +236,10 @@ class _Trial:
             if first.callback is None or other.callback is None:
                 continue
             if not are_equal(first.callback, other.callback):
-                raise AssertionError(f"{text}: the callback has {_difference(first.callback, other.callback)}")
+                raise AssertionError(
+                    f"{text}: the callback has {_difference(first.callback, other.callback)}. If only the "
+                    "order of a set differs, sort the set when you save it as a list"
+                )
 
 
 def _failure_monitor() -> FailureMonitor:

@@ -1,8 +1,7 @@
-"""Compare application snapshots while ignoring the order of items. Pure.
+"""Compare application snapshots while ignoring the order of the items of dicts and sets. Pure.
 
-Equal states can serialize differently, because restoring a dict or set may change its order. The
-application chooses the format, so we try the common ones. When in doubt, snapshots count as equal, so that
-correct code never fails a test.
+Equal states can serialize differently, because restoring a dict or set may change its order. The application
+chooses the format, so we try the common ones. Snapshots in any other format must be identical.
 """
 
 from __future__ import annotations
@@ -11,19 +10,17 @@ import gzip
 import json
 import pickle
 import zlib
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
 from casty.serialization.packing import unpack
 
 
 def are_equal(one: bytes, other: bytes) -> bool:
-    """Return whether two snapshots are equal apart from the order of their items."""
-    try:
-        return one == other or _unordered(one) == _unordered(other)
-    except (RecursionError, TypeError):  # an object contains itself, or has no parts to compare
-        return True
+    """Return whether two snapshots are equal apart from the order of their dicts and sets."""
+    return one == other or _canonical(one, ()) == _canonical(other, ())
 
 
 def _json_lines(data: bytes) -> object:
@@ -46,24 +43,27 @@ _FORMATS: Final[tuple[Callable[[bytes], object], ...]] = (
 )
 
 
-def _unordered(value: Any) -> Hashable:
-    """Return a canonical form of `value` that does not depend on the order of its items."""
-    if value is None or isinstance(value, str | int | float | type):
+def _canonical(value: Any, parents: tuple[int, ...]) -> Hashable:
+    """Return a form of `value` without the order of its dicts and sets. `parents` are its containers' ids."""
+    if value is None or isinstance(value, str | int | float | type | FunctionType | BuiltinFunctionType):
         return repr(value)
+    if id(value) in parents:
+        return parents.index(id(value))
+    parents = (*parents, id(value))
     if isinstance(value, bytes):
         for decode in _FORMATS:
             try:
                 decoded = decode(value)
             except Exception:  # try the next format
                 continue
-            return _unordered(decoded)
-        return bytes(sorted(value))
-    if isinstance(value, tuple):
-        return tuple(map(_unordered, cast("Iterable[object]", value)))
-    if isinstance(value, Mapping | list | set | frozenset):
-        return frozenset(Counter(map(_unordered, _items(value))).items())
-    parts = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # the state that pickle would save
-    return _unordered((*parts[1:3], *(list(items or ()) for items in parts[3:5])))
+            return _canonical(decoded, parents)
+        return value
+    if isinstance(value, tuple | list):
+        return tuple(_canonical(item, parents) for item in cast("Iterable[object]", value))
+    if isinstance(value, Mapping | set | frozenset) and not isinstance(value, OrderedDict):
+        return frozenset(Counter(_canonical(item, parents) for item in _items(value)).items())
+    parts = cast("Any", value).__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # the state that pickle would save
+    return _canonical((*parts[:3], *(list(items or ()) for items in parts[3:5])), parents)
 
 
 def _items(container: Any) -> Iterable[object]:

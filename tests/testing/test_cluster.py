@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import os
 import subprocess
@@ -247,10 +248,8 @@ def test_same_seed_gives_the_same_history() -> None:
     assert first == second != ""
 
 
-async def test_killing_a_node_immediately_unwinds_its_async_generators(cluster: Cluster) -> None:
-    """Killing a node runs the `finally` blocks of its running async generators. Leaving them to the garbage
-    collector would make runs irreproducible.
-    """
+async def test_killing_a_node_runs_no_cleanup_before_the_test_ends(cluster: Cluster) -> None:
+    """As with SIGKILL. Leaving the cleanup to the garbage collector would make runs irreproducible."""
     ended: list[str] = []
 
     async def wait() -> None:
@@ -271,9 +270,33 @@ async def test_killing_a_node_immediately_unwinds_its_async_generators(cluster: 
     generator = numbers()
     await asyncio.sleep(1)
     await cluster.kill("n1")
-    assert ended == ["inner", "generator"]
     with pytest.raises(SystemStoppedError):
         await waiting
+    gc.collect(0)
+    assert ended == []
+    cluster.computers.end()
+    assert ended == ["inner", "generator"]
+
+
+async def test_killing_a_node_runs_no_cleanup_in_its_threads(cluster: Cluster) -> None:
+    steps: list[str] = []
+
+    def export() -> None:
+        try:
+            steps.append("locked")
+            platform.current().event().wait(5)
+        finally:
+            steps.append("unlocked")
+
+    async def start(system: DistributedActorSystem) -> None:
+        platform.current().thread(export, "export").start()
+
+    await cluster.start(1)
+    await cluster.run_on("n1", start)
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    await asyncio.sleep(30)
+    assert steps == ["locked"]
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
@@ -393,7 +416,7 @@ async def test_leader_is_found_after_a_member_was_replaced(cluster: Cluster) -> 
     assert await cluster.leader() == "n2"
 
 
-async def test_kill_also_closes_the_tasks_that_cleanup_code_starts(cluster: Cluster) -> None:
+async def test_the_end_also_closes_the_tasks_that_cleanup_code_starts(cluster: Cluster) -> None:
     """Otherwise the garbage collector would warn about a coroutine that was never awaited, in a later test."""
     tasks: list[asyncio.Task[None]] = []
     cleanups: list[Coroutine[Any, Any, None]] = []
@@ -412,6 +435,7 @@ async def test_kill_also_closes_the_tasks_that_cleanup_code_starts(cluster: Clus
     await cluster.start(1)
     await cluster.run_on("n1", start_work)
     await cluster.kill("n1")
+    cluster.computers.end()
     assert [inspect.getcoroutinestate(each) for each in cleanups] == [inspect.CORO_CLOSED]
 
 

@@ -106,7 +106,8 @@ async def add_and_query(system: DistributedActorSystem, random: Random) -> None:
 async def use_all(system: DistributedActorSystem, random: Random) -> None:
     account = system.ref(f"account/{random.choice('abc')}")
     await account.send(random.choice((1, -1)))
-    await account.ask(random.choice((1, Sum())), timeout=random.choice((0.003, 5.0)))
+    with contextlib.suppress(CastyError):  # the short timeout expires even without faults
+        await account.ask(random.choice((1, Sum())), timeout=random.choice((0.003, 5.0)))
     await random.choice((append, forward, add_and_query))(system, random)
 
 
@@ -337,3 +338,16 @@ def test_no_member_restarts_during_the_check(monkeypatch: pytest.MonkeyPatch) ->
         assert before > 1, "the run must include a restart"
 
     run_with_faults(setup, idle, check, seeds=[0], size=1, seconds=4)
+
+
+def test_faults_do_not_excuse_a_misspelled_actor_type() -> None:
+    async def misspell(system: DistributedActorSystem, random: Random) -> None:
+        await system.ref("acount/a").ask(1)
+
+    with pytest.raises(CastyError, match="no fault explains it"):
+        run_with_faults(prepare, misspell, seeds=[0], seconds=1)
+
+
+def test_empty_seeds_are_refused() -> None:
+    with pytest.raises(ValueError, match="nothing was tested"):
+        run_with_faults(prepare, add, seeds=range(5, 5))

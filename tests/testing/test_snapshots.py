@@ -1,10 +1,11 @@
-"""Tests of `are_equal`, which must accept snapshots of equal states whose items are ordered differently."""
+"""Tests of `are_equal`, which must accept snapshots of equal states whose dicts are ordered differently."""
 
 from __future__ import annotations
 
 import gzip
 import json
 import pickle
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from types import SimpleNamespace
 
@@ -15,8 +16,6 @@ from casty.testing.snapshots import are_equal
 
 FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
     "json": lambda state: json.dumps(state).encode(),
-    "pairs in json": lambda state: json.dumps([{"key": key, "value": state[key]} for key in state]).encode(),
-    "json lines": lambda state: b"\n".join(json.dumps({key: state[key]}).encode() for key in state),
     "msgpack": pack,
     "pickle": pickle.dumps,
     "an object in a pickle": lambda state: pickle.dumps(SimpleNamespace(state=state)),
@@ -32,12 +31,24 @@ def test_snapshot_comparison_ignores_key_order_but_not_values(
     assert not are_equal(encode({"a": 1, "b": 2}), encode({"a": 2, "b": 1}))
 
 
-def test_snapshots_of_unknown_format_are_equal_if_their_bytes_are_a_permutation() -> None:
-    assert are_equal(b"a=1\nb=2\n", b"b=2\na=1\n")
-    assert not are_equal(b"a=1\nb=2\n", b"a=1\nb=3\n")
+SEQUENCES: dict[str, Callable[[list[int]], bytes]] = {
+    **{name: lambda items, encode=encode: encode({"queue": items}) for name, encode in FORMATS.items()},
+    "json lines": lambda items: b"\n".join(json.dumps({"item": item}).encode() for item in items),
+    "a deque": lambda items: pickle.dumps(deque(items)),
+    "an ordered dict": lambda items: pickle.dumps(OrderedDict.fromkeys(items)),
+    "an unknown format": lambda items: ";".join(map(str, items)).encode(),
+}
 
 
-def test_snapshot_comparison_treats_self_referential_states_as_equal() -> None:
-    one: list[object] = [1, 2]
-    one.append(one)
-    assert are_equal(pickle.dumps(one), pickle.dumps(one[::-1]))
+@pytest.mark.parametrize("encode", SEQUENCES.values(), ids=SEQUENCES)
+def test_sequences_are_compared_in_order(encode: Callable[[list[int]], bytes]) -> None:
+    assert not are_equal(encode([1, 2]), encode([2, 1]))
+
+
+def test_states_that_contain_themselves_are_compared() -> None:
+    def cyclic(**state: object) -> bytes:
+        state["self"] = state
+        return pickle.dumps(state)
+
+    assert are_equal(cyclic(a=1, b=len), cyclic(b=len, a=1))
+    assert not are_equal(cyclic(a=1, b=2), cyclic(a=2, b=1))

@@ -66,14 +66,19 @@ class Host:
         return process
 
     def kill(self, *, power: bool) -> None:
-        """Kill the process immediately. If `power` is true, also simulate a power failure on the host."""
+        """Kill the process, and unwind it. If `power` is true, also simulate a power failure on the host."""
+        self.halt(power=power).unwind()
+
+    def halt(self, *, power: bool) -> Process:
+        """Like `kill`, but run none of the process's code. The caller must unwind the returned process."""
         process = self.process
         self.process = None
         assert process is not None, "a process runs"
-        process.end()
+        process.halt()
         self.interface.drop(power=power)
         if power:
             self.disk.cut_power()
+        return process
 
     def leave(self) -> None:
         """Clean up after a process that exited on its own."""
@@ -103,6 +108,7 @@ class Process(Platform):
         self.at_end = contextlib.ExitStack()
         """Cleanup callbacks that run when the simulated process ends."""
         self.is_over = False
+        self._killed_tasks: list[asyncio.Task[Any]] = []
         self._pauses: list[tuple[float, float]] = []
         self._suspended_at: float | None = None
 
@@ -149,14 +155,19 @@ class Process(Platform):
             total += self.host.clock.now - self._suspended_at
         return total
 
-    def end(self) -> None:
-        """Kill all tasks and threads, so that none has any further effect."""
+    def halt(self) -> None:
+        """Stop all tasks and threads where they are, as SIGKILL would."""
         self.is_over = True
         self.at_end.close()
-        tasks = self.loop.tasks()
+        self._killed_tasks = self.loop.tasks()  # the garbage collector would run their `finally` blocks
         # A killed process runs no cleanup, so bypass any wrapper that a library such as Sentry put on `close`.
         SimulatedLoop.close(self.loop)
         self.threads.kill()
+
+    def unwind(self) -> None:
+        """Free the tasks and threads of a halted process. That necessarily runs their cleanup code."""
+        self.threads.unwind()
+        tasks, self._killed_tasks = self._killed_tasks, []
         closed: set[asyncio.Task[Any]] = set()
         while tasks:
             for task in tasks:

@@ -56,10 +56,13 @@ class Threads:
         self.postponed.clear()
 
     def kill(self) -> None:
-        """Raise `Killed` in every thread at the point where it is waiting."""
+        """Wake no thread again."""
         self.is_over = True
+
+    def unwind(self) -> None:
+        """Raise `Killed` in every thread of a killed process, at the point where it is waiting."""
         for thread in list(self.all):
-            thread.resume(thread.waits)
+            thread.unwind()
 
     def sleep(self, seconds: float) -> None:
         """Suspend the calling thread for the given number of virtual seconds.
@@ -153,20 +156,27 @@ class SimulatedThread(Thread):
         `number` identifies the wait that this wakeup was scheduled for. Do nothing if that wait has already
         ended.
         """
-        if self._has_ended or number != self.waits:
+        if self._has_ended or number != self.waits or self._threads.is_over:
             return
-        if self._threads.is_suspended and not self._threads.is_over:
+        if self._threads.is_suspended:
             self._threads.postponed.append(lambda: self.resume(number))
             return
-        if self._threads.clock.now < self._threads.free_at and not self._threads.is_over:
+        if self._threads.clock.now < self._threads.free_at:
             self._threads.clock.at(self._threads.free_at, lambda: self.resume(number))
             return
+        self._run_until_blocked()
+
+    def unwind(self) -> None:
+        """Let the thread of a killed process exit."""
+        if self._has_begun:
+            self._run_until_blocked()
+        else:
+            self._end()
+
+    def _run_until_blocked(self) -> None:
         self.resumes_at = math.inf
         if self._has_begun:
             self._may_run.release()
-        elif self._threads.is_over:
-            self._end()
-            return
         else:
             self._has_begun = True
             super().start()

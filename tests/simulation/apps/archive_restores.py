@@ -319,6 +319,7 @@ def _restore(
         disk = disk_with({name: file.durable for name, file in process.files.durable_names.items()})
         _, snapshot, data, log = process.context.run(read_directory)
     finally:
-        process.end()
+        process.halt()
+        process.unwind()
     state = replay(data, enumerate(log, base_after(snapshot).index + 1))
     return Restored(position, disk, data, state)
