@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -18,6 +18,7 @@ from uuid import UUID
 import pytest
 
 from casty import (
+    Actor,
     ActorFailedError,
     ApplicationError,
     DiskFullError,
@@ -36,6 +37,7 @@ from casty import (
 from casty.base import platform
 from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster, expect_failure
+from tests.compatibility.shop import cli
 from tests.replicated.inside import calls_of, cut, followers, hold_commits, now, stored, until
 from tests.support import logged
 
@@ -270,8 +272,8 @@ async def test_a_cancelled_job_ends_after_its_attempt(world: World) -> None:
     assert (await world.ends())[1:] == [10, ("ApplicationError", "the job was cancelled", True)]
 
 
-async def test_success_reported_after_job_failed_becomes_a_dead_letter(world: World) -> None:
-    """[ACTOR-81], JOB-5: The worker is partitioned until after the attempt's deadline."""
+async def test_success_reported_after_job_failed_becomes_a_dead_letter(world: World, capsys) -> None:
+    """[ACTOR-81], JOB-5, REPAIR-1: The worker is cut off beyond the deadline. A bulk retry keeps the letter."""
 
     async def act(job: Once, ctx: JobContext) -> str:
         for name in world.cluster.systems:
@@ -288,6 +290,39 @@ async def test_success_reported_after_job_failed_becomes_a_dead_letter(world: Wo
     assert may_have_acted
     [letter] = (await world.operate("outbox"))["letters"]
     assert "job succeeded after" in letter["error"]
+    assert await cli(world.system, "actors", "outbox", "--retry-all") == "0 dead letters queued for retry\n"
+    assert "kept 1 dead letter" in capsys.readouterr().err
+    assert (await world.operate("outbox"))["letters"][0]["id"] == letter["id"]
+
+
+@pytest.mark.parametrize(
+    ("how", "may_have_acted"), [("replicated", True), ("local", True), ("own", False), ("replaced", False)]
+)
+async def test_only_the_handlers_own_rejection_means_that_it_had_no_effect(
+    world: World, how: str, may_have_acted: bool
+) -> None:
+    """[ACTOR-81], JOB-4"""
+
+    class Refuser(Actor[str]):
+        async def receive(self, msg, ctx):
+            raise DeclinedError
+
+    async def act(job: Once, ctx: JobContext) -> None:
+        if how == "local":
+            await (await world.system.spawn(Refuser)).ask("anything")
+        elif how == "replicated":
+            await world.tell("fail")
+        elif how == "replaced":
+            with suppress(DeclinedError):
+                await world.tell("fail")
+        async with world.system.lease("card"):
+            raise DeclinedError
+
+    world.system.worker(Once, act)
+    await world.begin(Once())
+    await asyncio.sleep(5)
+    [(kind, _, flag)] = await world.ends()
+    assert (kind, flag) == ("DeclinedError", may_have_acted)
 
 
 async def test_jobs_survive_their_workers_and_the_leader(cluster: Cluster) -> None:
