@@ -21,7 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from tests.simulation.graceful_stops.history import Call, History
-from tests.simulation.graceful_stops.plan import MEMBERS, NODES, NON_MEMBERS
+from tests.simulation.graceful_stops.plan import MEMBERS, NODES
 
 EXPECTED_ERRORS: Final = (
     ActorNotFoundError,
@@ -36,7 +36,6 @@ EXPECTED_ERRORS: Final = (
 UNCONFIRMED_MESSAGES: Final = re.compile(r"closed before that node confirmed the last ([\d,]+) messages? sent")
 ONE_HANDLER_CANCELLED: Final = "(saves cancelled in on_stop: 0, handlers cancelled: 1, sends discarded: 0)"
 UNCONFIRMED_JOBS: Final = "this worker stopped before the cluster confirmed"
-FULL_MAILBOX: Final = "is losing messages: its mailbox is full"
 
 RECONNECT_SECONDS: Final = 2.0
 """How long after a node's restart its peers may still consider it unreachable."""
@@ -184,8 +183,6 @@ def check_quiet_stops_warn_of_nothing(history: History) -> Iterator[str]:
     quiet_stops = [stop for stop in history.stops if stop.is_quiet]
     for stop in quiet_stops:
         for line in history.log:
-            if stop.process in NON_MEMBERS and FULL_MAILBOX in line.text:
-                continue
             if stop.began_at <= line.at <= stop.restarted_at:
                 yield f"a needless warning from {line.node} when {stop.process} stopped: {line.text}"
 
