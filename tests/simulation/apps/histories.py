@@ -56,7 +56,7 @@ def replay(snapshot_data: bytes, log: Iterable[tuple[int, Entry]], *, pauses: bo
         if is_batch(entry):
             store.apply(entry.data)
         elif entry.kind is EntryKind.COMMAND:
-            last, _ = value_of(Index(index), entry)
+            last, _, _ = value_of(Index(index), entry)
             count += 1
     if pauses and (pause := batch_of_restore(store.revision, store.time)) is not None:
         store.apply(pause.encode())
