@@ -31,9 +31,10 @@ STEP_LIMITS = 3
 """Extra time limits that each step of other clients may wait, for its turn, batch and commit."""
 
 RECOVERY_SECONDS = 30.0
-CRASHES_PER_MEMBER = 2
+CRASHES_PER_MEMBER = 3
 """The number of crashes per member that one poison message may cause.
 
+It takes one crash to start the recording, one to name the message, and one to confirm the suspicion.
 Members learn of a crash only when the crashed member returns, and each may lead before then, so the bound grows
 with the cluster. Smaller clusters get the bound for three members.
 """
