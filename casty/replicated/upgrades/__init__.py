@@ -7,7 +7,8 @@ can be readable for one version and not for the other.
 
 - `compatibility_check` decides whether a starting member *passes*, and so becomes ready.
 - `policy` says what the check decodes, and whether a leader may write in the meantime. Pure.
-- `fingerprints` hashes classes, and `app_fingerprint` the application as a whole.
+- `fingerprints` hashes classes, `loaded_modules` the code that an index may use, and `app_fingerprint` the
+  application as a whole.
 - `peers` tracks the versions of the other members, and implements the question that members ask each other.
 - `scanner` decodes one record, `scan` visits many, and `scan_runner` gives a scan its share of the time.
 - `check_file` remembers the last version that passed in a data directory.
@@ -19,6 +20,6 @@ decode the same records. The peer can, so the member stays unready and the deplo
 peer. It takes the fingerprints from its check file, decodes a sample of the carts, and refuses to start.
 
 The check does not prove that the whole store is readable. It ignores what other versions write after it has
-run, and changes that fingerprints cannot see, such as an edited helper module. `casty.testing.check_backup`
-decodes everything.
+run, and changes that fingerprints cannot see, such as an edited module that a hook uses.
+`casty.testing.check_backup` decodes everything.
 """
