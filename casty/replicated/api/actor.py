@@ -19,7 +19,7 @@ class Query[R](Request[R]):
     """Base class for read-only requests whose reply has type `R`.
 
     A replicated actor answers a query without writing to the log. The reply reflects every write that
-    completed before the call. Any changes that `receive` makes while handling a query are discarded.
+    completed before the call. A query fails with `ActorFailedError` if `receive` changes the actor's state.
 
     Example:
         >>> from dataclasses import dataclass

@@ -51,6 +51,7 @@ class TableState[K, V]:
         "_stored_size",
         "added",
         "deleted",
+        "on_load",
         "origin",
         "touched",
     )
@@ -60,6 +61,8 @@ class TableState[K, V]:
         self.origin = rows
         """The stored rows of this table, or of the table that it is a copy of."""
         self._is_cleared = False
+        self.on_load: Callable[[bytes, V, bytes], None] | None = None
+        """Receives the encoded key, the value and the encoded value of each row that is added to `touched`."""
         self.touched: dict[bytes, tuple[K, V]] = {}
         """The rows that were read or set, by `sort_key`."""
         self.deleted: set[bytes] = set()
@@ -114,6 +117,8 @@ class TableState[K, V]:
             if row is not None:
                 key, value = split_row(row)
                 self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
+                if self.on_load is not None:
+                    self.on_load(encoded_key, self.touched[encoded_key][1], value)
         return self.touched.get(encoded_key)
 
     def detached_value(self, encoded_key: bytes, copy: Callable[[V], V]) -> V:
