@@ -76,7 +76,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
     | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate"), ADMINISTRATOR)
-    | {"keys": CLIENT, "types": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
+    | {"keys": CLIENT, "types": CLIENT, "namesakes": CLIENT, "reads": MEMBER, "fire": MEMBER},
 }
 
 RELAY: Final = "$relay"

@@ -35,5 +35,6 @@ If the leader fails at any point, the client resends the request to its successo
 the same batch as the actor, so step 4 recognizes a message that has already taken effect.
 
 A `Query` needs neither a session nor a log entry: `server.reads` waits for a read barrier, and then runs it
-against the committed state.
+against the committed state. If it has read an actor with a due timer, `server.timer_waits` has the leader fire
+that timer, and the query runs again.
 """

@@ -7,13 +7,19 @@ skip it. The same position skips the timers of paused actors, so each of those i
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
+from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from math import inf
 from typing import Final
 
+from casty.base.addresses import is_reserved
+from casty.base.futures import fail, settle
 from casty.base.sorted_map import end_of
 from casty.base.timer import Timer
+from casty.errors import CastyError
 from casty.node.node import Node
 from casty.raft.types import Millis
 from casty.raft_host.members.poison_messages import PoisonDetector
@@ -26,6 +32,7 @@ from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
+from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
 LOOK_AHEAD: Final = 32
@@ -59,6 +66,8 @@ class Timers(Delivery, SliceObserver):
         """For each actor with a blocked timer, the key at which to continue scanning that actor's timers."""
         self._skipped: OrderedDict[bytes, None] = OrderedDict()
         """The keys of the blocked timers, in deadline order."""
+        self._awaited: OrderedDict[asyncio.Future[None], tuple[list[str], int]] = OrderedDict()
+        """For each call of `fire_due`, the actors that may still have a due timer, and the call's time."""
         self._alarm = Timer(self._wake)
         scheduler.subscribe(self)
 
@@ -69,6 +78,10 @@ class Timers(Delivery, SliceObserver):
         self._start = DUE
         self.next_time = 0
         self._wake()
+
+    def writes_refused(self, error: CastyError) -> None:
+        while self._awaited:
+            fail(self._awaited.popitem()[0], error)
 
     def stop(self) -> None:
         self._alarm.cancel()
@@ -145,6 +158,62 @@ class Timers(Delivery, SliceObserver):
         if key is None or store_keys.due_time(key) > time or self._pipeline.pending.pauses.is_paused(address):
             return False
         self._run_timer(key)
+        return True
+
+    def with_due_timers(self, read: Iterable[str | bytes], time: int) -> list[str]:
+        """Return the application's actors in `read` that have a timer due by `time` in the committed store.
+
+        Paused timers do not count. Nor do blocked ones, if this member leads and therefore knows them.
+        """
+        data = self._pipeline.store.data
+        first = data.first(DUE)
+        if first is None or store_keys.time_of(first[len(DUE) :]) > time:
+            return []
+        blocked = self.problems if self._pipeline.is_ready else {}
+        late: list[str] = []
+        for address in read:
+            if isinstance(address, str) and not is_reserved(address):
+                prefix = store_keys.prefix_of(TIMERS, address)
+                key = data.first(prefix)
+                while key is not None and key in blocked:
+                    key = data.first(prefix, key + b"\0")
+                if key is not None and store_keys.due_time(key) <= time:
+                    late.append(address)
+        pauses = Pauses.of(data) if late else Pauses()
+        return [address for address in late if not pauses.is_paused(address)]
+
+    async def fire_due(self, addresses: Iterable[str], time: int) -> None:
+        """Fire the timers of some actors that were due by `time`, out of turn, and wait until that is applied.
+
+        Call it after a read barrier. Raise CastyError if this member cannot write, or stops leading.
+        """
+        late = self.with_due_timers(addresses, time)
+        if not late:
+            return  # or every query for an actor with a blocked timer would append an entry
+        if (error := self._pipeline.refusal()) is not None:
+            raise error
+        applied: asyncio.Future[None] = self._node.loop.create_future()
+        self._awaited[applied] = late, time
+        self._scheduler.add(Kind.TIMERS, self._run_awaited)
+        try:
+            await applied
+        finally:
+            self._awaited.pop(applied, None)
+
+    def _run_awaited(self) -> bool:
+        """Fire one timer for the call of `fire_due` whose turn it is."""
+        if not self._awaited:
+            return False
+        pipeline = self._pipeline
+        applied, (addresses, time) = next(iter(self._awaited.items()))
+        self._awaited.move_to_end(applied)
+        if not addresses:
+            del self._awaited[applied]
+            # Even if none was left to fire: the batch that has fired it may still be in flight.
+            pipeline.commit(Writes(), Priority.EXEMPT)
+            pipeline.when_applied(partial(settle, applied))
+        elif not self.run_due(addresses[-1], min(time, pipeline.pending.now)):
+            addresses.pop()
         return True
 
     def _retry(self, waiting: bytes) -> None:

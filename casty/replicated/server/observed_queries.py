@@ -6,6 +6,7 @@ sends it back with its next request. That request is held until the version chan
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -20,6 +21,7 @@ from casty.replicated.protocol.requests import (
 from casty.replicated.scheduling.observers import Keys, Observers
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, QueuedFrame
 from casty.replicated.server.queries import EncodedQuery, QueryRunner, invalid_address_error
+from casty.replicated.server.timer_waits import TimerWaits
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.clock import LogClock
@@ -39,6 +41,8 @@ class _CachedResponse(NamedTuple):
     version: bytes
     time: Millis
     response: Response
+    read: Iterable[str | bytes] = ()
+    """The `read` of the query's `Result`, if this member has run it."""
 
 
 class ObservedQueries:
@@ -48,12 +52,19 @@ class ObservedQueries:
     """
 
     def __init__(
-        self, node: Node, store: Store, clock: LogClock, observers: Observers, runner: QueryRunner
+        self,
+        node: Node,
+        store: Store,
+        clock: LogClock,
+        observers: Observers,
+        runner: QueryRunner,
+        timer_waits: TimerWaits,
     ) -> None:
         self._store = store
         self._clock = clock
         self._observers = observers
         self._runner = runner
+        self._timer_waits = timer_waits
         self._cache: dict[EncodedQuery, _CachedResponse] = {}
         self._cache_bytes = 0
         node.on_tick(self._clear_cache)
@@ -87,6 +98,7 @@ class ObservedQueries:
         ) is not None:
             keys = tuple(store_keys.actor_key(each) if isinstance(each, str) else each for each in result.read)
             cached = self._versioned(keys, self._version_of(keys), Response(result.status, result.data))
+            cached = cached._replace(read=result.read)
             if self._cache_bytes > CACHE_BYTES_MAX:
                 self._clear_cache()
             self._cache[query] = cached
@@ -128,7 +140,13 @@ class ObservedQueries:
             frame.respond(request.id, outcome)
 
     def _respond_if_changed(self, frame: QueuedFrame, request: ObserveRequest, cached: _CachedResponse) -> None:
-        """Send `cached` to the caller, unless it already has that version. In that case, wait for a change."""
+        """Send `cached` to the caller, unless it already has that version. In that case, wait for a change.
+
+        An observer's first answer waits for due timers, like a query. Later ones need not: they report a change
+        that has happened, and the timer's change will follow.
+        """
+        if request.known_version is None and self._timer_waits.hold(frame, request, cached.read):
+            return
         if cached.version == request.known_version:
             self._park(frame, request, cached.keys)
         else:
