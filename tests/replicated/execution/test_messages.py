@@ -122,7 +122,7 @@ async def test_a_message_that_fails_changes_nothing(world: World) -> None:
 
 
 async def test_arbitrary_python_yields_the_same_state_on_all_members(world: World) -> None:
-    """[ACTOR-41], [ACTOR-44] States stay equal after a snapshot, and after queries that modify the actor."""
+    """[ACTOR-41], [ACTOR-44] States stay equal after a snapshot, and after queries that try to change them."""
     await world.start()
 
     def draw(self: Scripted, ctx: Context) -> object:
@@ -135,7 +135,8 @@ async def test_arbitrary_python_yields_the_same_state_on_all_members(world: Worl
 
     async def look(system: DistributedActorSystem) -> object:
         ref = await system.lookup("it")
-        await ref.ask(read(lambda self, ctx: (self.notes.pop(), self.rows.setdefault(1, 2), ctx.stop())))
+        with pytest.raises(ActorFailedError, match="a query cannot change"):
+            await ref.ask(read(lambda self, ctx: (self.notes.pop(), self.rows.setdefault(1, 2))))
         await system.create_snapshot()
         return await ref.ask(ALL)
 
