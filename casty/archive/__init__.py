@@ -4,9 +4,11 @@ An *archive* is a directory, or a prefix in a bucket, whose objects never change
 
     chain         a backup of the cluster and the log after it; the leader usually begins one a day
     log segment   one object with consecutive committed entries of a chain
+    piece         one object with a part of a large backup
     start marker  the first object of a chain, which says where in the log its backup ends
     owner         the one cluster that may write to the archive, and whose data a restore returns
     timeline      the chains of one owner; an operator begins the next timeline with a *take-over*
+    label         an empty object whose name repeats a record of ownership, for when that is in cold storage
     directory id  the inode number of a member's lock file, which tells its data directory from a copy
     conflict      two diverging histories with the owner's cluster id, between which an operator must choose
     lineage       a field of a chain's name; always `main`, except in the *forks* that old archives may hold
@@ -34,7 +36,7 @@ Each module imports only from the rows above it:
     uploader                       finds, extends and replaces the leader's chain
     shutdown                       the last uploads of a graceful shutdown
     archiver                       connects those parts, runs them, and reports the status
-    startup                        keeps a new or restored cluster from starting beside another's archive
+    startup                        keeps a new or restored cluster from starting without a usable archive
 
 This is how a committed entry reaches the archive:
 
@@ -52,6 +54,6 @@ This is how a committed entry reaches the archive:
 A restore goes the other way: `selection` finds the owner at the requested time, `coverage` chooses among its
 chains, and `restore` turns the backup and segments into the data directory of a new cluster.
 
-The package has no locks, leases or manifest, and leaves encryption to the bucket. The stored formats are
-described in `casty/docs/internals/storage.md`, and the guarantees are ACTOR-124 to ACTOR-129.
+The package has no locks, leases or multipart uploads, and leaves encryption to the bucket. The stored formats
+are described in `casty/docs/internals/storage.md`, and the guarantees are ACTOR-124 to ACTOR-131.
 """

@@ -6,7 +6,7 @@ import contextlib
 import errno
 import os
 import sys
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Final, Protocol, cast
 
@@ -37,13 +37,7 @@ class Bucket(Protocol):
     """
 
     def create(self, name: str, data: bytes) -> None:
-        """Store a small object durably. Raise FileExistsError if the name is taken."""
-
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a large object from its `chunks`, or store nothing if iterating over them raises.
-
-        The caller must choose an unused name, because object storage would overwrite an existing object.
-        """
+        """Store an object durably, in one request. Raise FileExistsError if the name is taken."""
 
     def read(self, name: str) -> Iterator[bytes]:
         """Yield an object in chunks of bounded size. Raise FileNotFoundError if it does not exist."""
@@ -55,6 +49,9 @@ class Bucket(Protocol):
         A folder that does not exist is empty. An empty folder may be listed, even after its removal.
         """
         ...
+
+    def discard(self, name: str) -> None:
+        """Delete one object, if it exists."""
 
     def remove(self, folder: str) -> None:
         """Delete a folder and all its objects, beginning with the object whose name sorts first."""
@@ -87,16 +84,13 @@ class Folder:
         self._disk = disk or Disk()
 
     def create(self, name: str, data: bytes) -> None:
-        self.upload(name, [data])
-
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         folder, _, file = name.partition("/")
         unfinished = f"{_UNFINISHED}{file}.{platform.current().random.getrandbits(64):x}"
         with self._open_root() as root:
             root.make_subdirectory(folder)
             with root.open_subdirectory(folder) as directory:
                 try:
-                    self._write(directory, unfinished, chunks)
+                    self._write(directory, unfinished, data)
                     directory.link(unfinished, file)  # unlike a rename, this fails if the name is taken
                 finally:
                     with contextlib.suppress(OSError):
@@ -104,13 +98,10 @@ class Folder:
                 directory.sync()
             root.sync()
 
-    def _write(self, directory: DirectoryHandle, file: str, chunks: Iterable[bytes]) -> None:
+    def _write(self, directory: DirectoryHandle, file: str, data: bytes) -> None:
         fd = directory.create_file(file)
         try:
-            offset = 0
-            for chunk in chunks:
-                self._disk.write(fd, chunk, offset)
-                offset += len(chunk)
+            self._disk.write(fd, data, 0)
             self._disk.sync(fd)
         finally:
             self._disk.close(fd)
@@ -141,6 +132,15 @@ class Folder:
             with self._open_root() as root:
                 names = root.names()
         return [name for name in names if not name.startswith(_UNFINISHED)]
+
+    def discard(self, name: str) -> None:
+        folder, _, file = name.partition("/")
+        with (
+            contextlib.suppress(FileNotFoundError),
+            self._open_root() as root,
+            root.open_subdirectory(folder) as directory,
+        ):
+            directory.unlink(file)
 
     def remove(self, folder: str) -> None:
         # Another member may be removing the folder too.

@@ -10,7 +10,8 @@ from casty.archive.bucket import Bucket, ForeignEntryError
 from casty.archive.calls import BucketCalls
 from casty.archive.chains import Chain
 from casty.archive.coverage import Span
-from casty.archive.folders import ChainFolders
+from casty.archive.folders import BackupState, ChainFolders
+from casty.archive.object_storage import ColdStorageError
 from casty.archive.records import OwnerRecords
 from casty.archive.timelines import History, Listing
 from casty.base.limited_logger import LimitedLogger
@@ -119,7 +120,7 @@ class Expiry:
         oldest = retention.newest_chains(complete, self._days)[0]
         try:
             marker = await self._calls.run(partial(chains.read_start_marker, self._bucket, oldest.name))
-        except (UnusableStorageError, FileNotFoundError):
+        except (UnusableStorageError, FileNotFoundError, ColdStorageError):
             return True
         return marker.last < clean_index
 
@@ -128,7 +129,8 @@ class Expiry:
         if chains.BACKUP not in await self._names(chain):
             self._complete.discard(chain)
             return False
-        return not await self._folders.has_damaged_backup(chain)
+        # If a cold chain did not count, it would be removed while the retention period still needs it.
+        return await self._folders.examine_backup(chain) is not BackupState.DAMAGED
 
     async def _names(self, chain: Chain) -> list[str]:
         return await self._folders.names(chain) or []

@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from functools import partial
 
 from casty.archive import chains
 from casty.archive.bucket import Bucket, ForeignEntryError
 from casty.archive.calls import BucketCalls
 from casty.archive.chains import Chain
+from casty.archive.object_storage import ColdStorageError
 from casty.base.limited_logger import LimitedLogger
 from casty.base.text import printable
 from casty.errors import UnusableStorageError
+
+
+class BackupState(Enum):
+    """What an attempt to read the header of a chain's backup has shown."""
+
+    NO_FAULT = auto()
+    COLD = auto()
+    """The backup is in cold storage. It is restorable, but only after an operator has retrieved it."""
+    DAMAGED = auto()
+    """The backup or a piece of it is missing, its header is damaged, or it belongs to another chain."""
 
 
 class ChainFolders:
@@ -32,11 +44,8 @@ class ChainFolders:
             self.warn_of_foreign_entry(error)
             return None
 
-    async def has_damaged_backup(self, chain: Chain) -> bool:
-        """Return whether a folder's backup file is missing, has a damaged header or belongs in another folder.
-
-        If so, also log an error (ACTOR-129). A failure to reach the bucket does not count as damage.
-        """
+    async def examine_backup(self, chain: Chain) -> BackupState:
+        """Read the header of a chain's backup, and log an error if that shows damage (ACTOR-129)."""
 
         def read_header() -> None:
             chains.read_backup(self._bucket, chain.name)
@@ -45,11 +54,13 @@ class ChainFolders:
             await self._calls.run(read_header)
         except (UnusableStorageError, FileNotFoundError) as error:
             self._log.error(f"a chain in the archive cannot be restored: {error}", key=("archive backup",))
-            return True
+            return BackupState.DAMAGED
+        except ColdStorageError:
+            return BackupState.COLD
         except OSError:
-            # This proves no damage. The backup may be in cold storage, or unreadable for writers on purpose.
-            return False
-        return False
+            # This proves no damage. The bucket may be down, or unreadable for writers on purpose.
+            return BackupState.NO_FAULT
+        return BackupState.NO_FAULT
 
     def warn_of_foreign_entry(self, error: ForeignEntryError) -> None:
         """Log that the archive has a link or another entry that Casty did not create."""

@@ -7,9 +7,10 @@ This module therefore never quotes or chains such an error. It recognizes the ca
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -26,8 +27,7 @@ MAX_RETRIES: Final = 3
 RETRY_SECONDS: Final = 15.0
 """No retry starts later than this after the first attempt. Waiting out a longer outage is the caller's job."""
 TRANSFER_BYTES: Final = 8 << 20
-"""The size of each request of a large transfer. S3 allows 10,000 of them in one upload."""
-MAX_CONCURRENT_TRANSFERS: Final = 2
+"""The size of each request of a large download."""
 
 _SCHEMES: Final = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE"}
 """The supported URL schemes, each with the prefix of its provider's environment variables."""
@@ -55,17 +55,28 @@ _WRONG_REGION: Final = "the bucket may be in another region; check {0}_REGION"
 _BAD_SETTINGS: Final = (
     "a setting is missing or malformed; check the {0}_* environment variables, also for trailing newlines"
 )
+_WEB_PAGE: Final = "the endpoint answers like a web server, not like object storage; check it, and any proxy"
+_NEEDS_CHECKSUM: Final = "the bucket has Object Lock, which needs checksums; set AWS_CHECKSUM_ALGORITHM=SHA256"
 
-_MISSING_BUCKET_CODES: Final = ("NoSuchBucket", "ContainerNotFound")
+_NEVER_STORED: Final = "probe/never-stored"
+"""A name for which object storage must report an error."""
+
+_COLD_CODES: Final = ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated")
+"""The codes of S3 and Azure for an object in cold storage. Google's coldest class stays readable."""
+_RACE_CODES: Final = ("ConditionalRequestConflict", "OperationAborted")
+"""The codes with which S3 refuses a request because of a concurrent one. They ask for a retry."""
+_MISSING_BUCKET_CODES: Final = ("NoSuchBucket", "ContainerNotFound", "ContainerBeingDeleted")
 _ADVICE_BY_CODE: Final = {
     **dict.fromkeys(_MISSING_BUCKET_CODES, _NO_BUCKET),
+    **dict.fromkeys(_COLD_CODES, "the object is in cold storage, and must be retrieved before it can be read"),
+    **dict.fromkeys(_RACE_CODES, "another request for the same object was in progress"),
     "InvalidAccessKeyId": _BAD_CREDENTIALS,
     "SignatureDoesNotMatch": _BAD_CREDENTIALS,
     "InvalidToken": _BAD_CREDENTIALS,
     "AuthenticationFailed": _BAD_CREDENTIALS,
     "ExpiredToken": "the credentials have expired; renew them",
     "AccessDenied": _DENIED,
-    "InvalidObjectState": "the object is in cold storage, and must be retrieved before it can be read",
+    "ContainerDisabled": "the container has been disabled; ask its administrator",
     "AuthorizationHeaderMalformed": _WRONG_REGION,
     "RequestTimeTooSkewed": "this machine's clock differs too much from the server's; synchronize it",
     "NotImplemented": "the server lacks a feature that the archive needs, such as conditional writes",
@@ -77,6 +88,7 @@ _SETTINGS_ADVICE_BY_PHRASE: Final = {
     "169.254.169.254": _NO_CREDENTIALS,
     "metadata.google.internal": _NO_CREDENTIALS,
     "BadScheme": "the endpoint does not use HTTPS; if that is intended, set {0}_ALLOW_HTTP=true",
+    "InvalidListResponse": _WEB_PAGE,
     "BareRedirect": _WRONG_REGION,
     "InvalidCertificate": "the server's TLS certificate is not valid here; name its authority in SSL_CERT_FILE",
 }
@@ -93,6 +105,10 @@ _ADVICE_BY_PHRASE: Final = _SETTINGS_ADVICE_BY_PHRASE | _NETWORK_ADVICE_BY_PHRAS
 
 class ColdStorageError(PermissionError):
     """Raised for an object in cold storage. Unlike other denials, this lasts, and concerns only that object."""
+
+
+class InvalidKeyError(OSError):
+    """Raised if a listing fails because someone else has stored a key that obstore cannot represent."""
 
 
 def check_url(url: str) -> None:
@@ -143,41 +159,11 @@ class ObjectStorage:
         self._store = _open_store(self._url, self._provider)
 
     def create(self, name: str, data: bytes) -> None:
-        """Store a small object. Raise FileExistsError if the name is taken.
+        """Store an object in one request. Raise FileExistsError if the name is taken.
 
         The name may have been taken by this very call, if a response was lost and the request was retried.
         """
         self._request("create", name, partial(self._store.put, name, data, mode="create"))
-
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store a large object in a multipart upload. Abort it if a request fails or `chunks` raises.
-
-        `chunks` runs inside obstore, which is not reentrant, so it must not use object storage itself.
-        """
-        source_errors: list[BaseException] = []
-
-        def read_source() -> Iterator[bytes]:
-            try:
-                yield from chunks
-            except GeneratorExit:
-                raise
-            except BaseException as error:
-                source_errors.append(error)
-                raise
-
-        def put() -> None:
-            try:
-                self._store.put(
-                    name, read_source(), chunk_size=TRANSFER_BYTES, max_concurrency=MAX_CONCURRENT_TRANSFERS
-                )
-            except BaseException:
-                # The caller's own error must arrive unchanged, even if aborting the upload has failed too.
-                if not source_errors:
-                    raise
-
-        self._request("upload", name, put)
-        if source_errors:
-            raise source_errors.pop()
 
     def read(self, name: str) -> Iterator[bytes]:
         """Yield an object's contents. Raise FileNotFoundError if it does not exist."""
@@ -189,10 +175,37 @@ class ObjectStorage:
 
     def names(self, folder: str = "") -> list[str]:
         """Return the sorted names of the objects and folders in a folder."""
-        # One overload of this method returns a type from arro3, which is not installed.
-        found = self._fetch("list", folder, lambda: self._store.list_with_delimiter(folder or None))  # pyright: ignore[reportUnknownMemberType]
+        try:
+            # One overload of this method returns a type from arro3, which is not installed.
+            found = self._fetch("list", folder, lambda: self._store.list_with_delimiter(folder or None))  # pyright: ignore[reportUnknownMemberType]
+        except InvalidKeyError:
+            # That error has the key only up to its next slash. A recursive listing fails with the whole key.
+            self._fetch("list", folder, partial(self._list_first_keys, folder))
+            raise
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
+        if not paths:
+            self._require_object_storage()
         return sorted(path.rpartition("/")[2] for path in paths)
+
+    def _list_first_keys(self, folder: str) -> None:
+        next(iter(self._store.list(folder or None, chunk_size=1000)), None)  # pyright: ignore[reportUnknownMemberType]
+
+    def _require_object_storage(self) -> None:
+        """Raise OSError unless the server reports a missing object as object storage does.
+
+        obstore takes any well-formed XML for an empty listing, even a web page. A node that has lost its disk
+        would then conclude that it has no backup.
+        """
+        try:
+            self._fetch("read", _NEVER_STORED, partial(self._store.get, _NEVER_STORED))
+        except (FileNotFoundError, PermissionError):  # credentials that may only list get a denial
+            return
+        raise OSError(f"cannot list {self._url}/: {_WEB_PAGE}")
+
+    def discard(self, name: str) -> None:
+        """Delete one object, if it exists."""
+        with contextlib.suppress(FileNotFoundError):
+            self._request("remove", name, partial(self._store.delete, name))
 
     def remove(self, folder: str) -> None:
         """Delete all objects in a folder, beginning with the one whose name sorts first."""
@@ -212,16 +225,16 @@ class ObjectStorage:
     def _request[T](self, verb: str, name: str, call: Callable[[], T]) -> T:
         """Return the result of `call`, a request to obstore, or raise an OSError that holds no credentials.
 
-        `verb` and `name` are only for the error's message, as in "cannot read URL/NAME".
+        `verb` and `name` say what the request does, as in "cannot read URL/NAME".
         """
         try:
             return call()
         except BaseException as error:
             if not _is_failure(error):
                 raise
-            error_class, reason = _diagnose(error)
+            error_class, reason = _diagnose(error, self._provider, is_create=verb == "create")
         # Unlike `raise ... from None`, raising outside the handler leaves no reference to the original error.
-        raise error_class(f"cannot {verb} {self._url}/{name}: {reason.format(self._provider)}")
+        raise error_class(f"cannot {verb} {self._url}/{name}: {reason}")
 
 
 def _open_store(url: str, provider: str) -> ObjectStore:
@@ -265,49 +278,71 @@ def _is_panic(error: BaseException) -> bool:
     return type(error).__name__ == "PanicException"
 
 
-def _diagnose(error: BaseException) -> tuple[type[OSError], str]:
+def _diagnose(error: BaseException, provider: str, *, is_create: bool) -> tuple[type[OSError], str]:
     """Return the OSError subclass and the message with which to report an error of the obstore library.
 
-    The message never quotes the error's text, which may contain credentials, apart from an HTTP status.
+    The error's text may contain credentials, so the message quotes only an HTTP status or a listed key.
     """
-    from obstore.exceptions import AlreadyExistsError
+    from obstore.exceptions import AlreadyExistsError, InvalidPathError
 
     if _is_panic(error):
-        return OSError, _BAD_SETTINGS
-    if isinstance(error, AlreadyExistsError):
-        return FileExistsError, "the name is taken"
-
+        return OSError, _BAD_SETTINGS.format(provider)
     text = str(error)
+    if isinstance(error, InvalidPathError):
+        return InvalidKeyError, _describe_invalid_key(text)
+
     # A bulk deletion reports a code for each object, in a response that succeeds as a whole.
     codes = re.findall(r"(?:<Code>|\(code: )(\w+)", text)
     code = next((each for each in codes if each in _ADVICE_BY_CODE), None)
-    status = re.search(r"status code: (\d{3})\b", text)
-    is_denied = status is not None and status[1] in ("401", "403")
+    # obstore raises AlreadyExistsError for every status 409, whatever the request and the code were.
+    if is_create and isinstance(error, AlreadyExistsError) and (code is None or code in _COLD_CODES):
+        return FileExistsError, "the name is taken"
+
+    match = re.search(r"status code: (\d{3})\b", text)
+    status = int(match[1]) if match else None
     phrase = next((each for each in _ADVICE_BY_PHRASE if each in text), "")
+    is_web_page = status in (404, 405) and "<html" in text.lower()
+    is_missing = isinstance(error, FileNotFoundError) and not is_web_page
+    is_denied = status in (401, 403)
 
     if code is not None:
         reason = f"{code}: {_ADVICE_BY_CODE[code]}"
-    elif isinstance(error, FileNotFoundError):
+    elif is_web_page:
+        reason = _WEB_PAGE
+    elif is_missing:
         reason = "the object or its bucket does not exist"
+    elif status == 400 and "Object Lock" in text:
+        reason = _NEEDS_CHECKSUM
+    elif phrase:
+        reason = _ADVICE_BY_PHRASE[phrase]
+    elif is_denied:
+        reason = _DENIED
+    elif status is not None:
+        reason = "the server reported an error"
     else:
-        if is_denied:
-            fallback = _DENIED
-        elif status is not None:
-            fallback = "the server reported an error"
-        else:
-            fallback = f"obstore raised {type(error).__name__}; check that the endpoint is object storage"
-        reason = _ADVICE_BY_PHRASE.get(phrase, fallback)
+        reason = f"obstore raised {type(error).__name__}; check that the endpoint is object storage"
+    reason = reason.format(provider)
     if status is not None:
-        reason += f" (HTTP status {status[1]})"
+        reason += f" (HTTP status {status})"
 
-    if isinstance(error, FileNotFoundError) or code in _MISSING_BUCKET_CODES:
+    if is_missing or code in _MISSING_BUCKET_CODES:
         return FileNotFoundError, reason
-    if code == "InvalidObjectState":
+    if code in _COLD_CODES:
         return ColdStorageError, reason
     if is_denied or code == "AccessDenied":
         return PermissionError, reason
-    if status is not None and int(status[1]) in TRANSIENT_STATUSES:
+    if status in TRANSIENT_STATUSES or code in _RACE_CODES:
         return TransientError, reason
     if status is None and phrase in _NETWORK_ADVICE_BY_PHRASE:
         return NoResponseError, reason
     return OSError, reason
+
+
+def _describe_invalid_key(text: str) -> str:
+    """Name the key in the text of obstore's InvalidPathError, and say what to do about it."""
+    match = re.search(r'Path "(.*?)"(?: contained |: Encountered )', text, re.DOTALL)
+    key = f"the key {match[1]!r}" if match else "a key"
+    return (
+        f"the bucket has {key}, which Casty did not create; delete or move that object, because a key with "
+        "'//', a folder '.' or '..', or a control code makes listings fail"
+    )

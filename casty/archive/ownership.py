@@ -71,8 +71,8 @@ class Ownership:
         """List the archive, check that this member may write to it, and return the listing.
 
         This can also write to the archive. It registers the member's data directory, so that a copy of it can
-        be recognized later. If the cluster has been replaced as the owner, it records that the cluster is still
-        running.
+        be recognized later, and adds the labels that the owners' records lack. If the cluster has been replaced
+        as the owner, it records that the cluster is still running.
 
         Raises:
             NotOwnerError: Another cluster owns the archive, or the data directory is a copy.
@@ -92,6 +92,8 @@ class Ownership:
         can_be_copied = self._node.options.directory is not None
         if can_be_copied and listing.current.checks_directories:
             await self._require_original_directory(listing, member)
+        if listing.current.number > 0:
+            await self._calls.run(partial(self._records.label_timelines, listing.timelines))
         return listing
 
     async def require_timeline(self, timeline: Timeline) -> None:

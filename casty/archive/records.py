@@ -8,19 +8,28 @@ Each change of owner begins a new *timeline*. In the records' names, `N` is the 
     directories-N/STORAGE   which data directory the member with that storage id uses
 
 Each record is created only if its name is free, and never changes.
+
+The records are the oldest objects of an archive, so an age rule moves them to cold storage first. Listings
+still work there. The records that must be read therefore get a *label*: an empty object beside them, whose name
+repeats their contents. A label is used only if its record is cold.
+
+    owner-N/record.OWNER.START_TIME[.CHAIN.INDEX]
+    directories-N/STORAGE.DIRECTORY
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
 from casty.archive import chains
 from casty.archive.bucket import Bucket, Folder, ForeignEntryError
 from casty.archive.chains import Chain
+from casty.archive.object_storage import ColdStorageError
 from casty.archive.timelines import History, Listing, OwnerId, RestorePoint, Timeline
 from casty.errors import UnusableStorageError
 from casty.raft.types import Index
@@ -30,6 +39,9 @@ _CONFLICT: Final = "conflict"
 _OUTLIVED: Final = "outlived"
 _DIRECTORIES: Final = "directories"
 _FOLDER_NAME: Final = re.compile(rf"(?:{_OWNER}|{_CONFLICT}|{_OUTLIVED}|{_DIRECTORIES})-([0-9]{{10}})")
+_STORAGE_ID: Final = re.compile(r"[0-9a-f]+")
+_DIRECTORY_LABEL: Final = re.compile(r"[0-9a-f]+")
+_OWNER_LABEL: Final = re.compile(r"([0-9a-f-]+)\.([0-9]+)(?:\.([0-9a-z-]+)\.([0-9]+))?")
 
 _RECORD_BYTES_MAX: Final = 4096
 _CHAIN_TIME_MAX: Final = 10**13 - 1
@@ -50,6 +62,8 @@ class OwnerRecords:
         self._chains_with_data: set[Chain] = set()
         self._directory_ids: dict[tuple[Timeline, str], str] = {}
         """The recorded directory ids, by timeline and storage id."""
+        self._labeled: set[Timeline] = set()
+        """The timelines whose record is known to have a label."""
 
     def list_archive(self) -> Listing:
         """List the archive, and return its backup chains and its past and present owners.
@@ -100,10 +114,22 @@ class OwnerRecords:
         record = _encode_timeline(timeline)
         if self._create_or_read(_record_name(timeline.number), record) != record:
             raise _lost_race()
+        self.label_timelines([timeline])
         if isinstance(self._bucket, Folder):
             newest_chain = listing.chains[-1].name if listing.chains else None
             self._bucket.copy_file_owner(_folder(_OWNER, timeline.number), newest_chain)
         return timeline
+
+    def label_timelines(self, timelines: Iterable[Timeline]) -> None:
+        """Give the records of these timelines a label, if they may lack one.
+
+        This does not raise. The record alone settles who owns the archive, and the owner's members try again.
+        """
+        for timeline in timelines:
+            if timeline.owner is not None and timeline not in self._labeled:
+                with contextlib.suppress(OSError):
+                    self._create_label(_record_name(timeline.number), _label_of(timeline))
+                    self._labeled.add(timeline)
 
     def mark_conflict(self, timeline: Timeline, reporter: OwnerId) -> None:
         """Record in the archive that the member `reporter` has found data from a copy of its own cluster."""
@@ -134,16 +160,31 @@ class OwnerRecords:
         folder = _folder(_DIRECTORIES, timeline.number)
         key = (timeline, member.storage)
         if key not in self._directory_ids or folder not in listing.record_folders:
-            recorded = self._create_or_read(f"{folder}/{member.storage}", member.directory.encode())
-            self._directory_ids[key] = recorded.decode(errors="replace")
+            self._directory_ids[key] = self._register(f"{folder}/{member.storage}", member.directory)
         return self._directory_ids[key]
+
+    def _register(self, name: str, directory: str) -> str:
+        """Store a directory id as the record `name` unless that exists, and return the id on record."""
+        try:
+            recorded = self._create_or_read(name, directory.encode()).decode(errors="replace")
+        except ColdStorageError:
+            if not self._list_labels(name, _DIRECTORY_LABEL):
+                # The first member to ask counts as the original, as it does if there is no record.
+                self._create_label(name, directory)
+            # If two copies have just done that at once, each finds the other's id, and neither may write.
+            labels = self._list_labels(name, _DIRECTORY_LABEL)
+            return next((label[0] for label in labels if label[0] != directory), directory)
+        if recorded == directory:
+            self._create_label(name, directory)
+        return recorded
 
     def count_members(self, timeline: Timeline) -> int:
         """Return how many members, past or present, the cluster that owned the archive in `timeline` has had.
 
         Only members that have registered their data directory in the archive are counted.
         """
-        storage_ids = set(self._bucket.names(_folder(_DIRECTORIES, timeline.number)))
+        names = self._bucket.names(_folder(_DIRECTORIES, timeline.number))
+        storage_ids = {name for name in names if _STORAGE_ID.fullmatch(name)}
         if timeline.owner is not None and timeline.owner.storage:
             storage_ids.add(timeline.owner.storage)
         return len(storage_ids)
@@ -175,23 +216,46 @@ class OwnerRecords:
     def _read_timeline(self, number: int) -> Timeline | None:
         """Read the record of which cluster owned the archive in the period `number`, or None if it is missing.
 
-        A damaged record gives a `Timeline` whose `damage` says what is wrong.
+        A record that is damaged, or cold and without a label, gives a `Timeline` whose `damage` says so.
         """
         name = _record_name(number)
         try:
-            return _decode_timeline(number, self._read(name))
+            return self._read_record_or_label(number)
         except FileNotFoundError:
             return None
-        except UnusableStorageError as error:
+        except (UnusableStorageError, ColdStorageError) as error:
             return Timeline(number, damage=str(error))
         except (ValueError, RecursionError):
             return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
 
+    def _read_record_or_label(self, number: int) -> Timeline:
+        name = _record_name(number)
+        try:
+            return _decode_timeline(number, json.loads(self._read(name)))
+        except ColdStorageError:
+            labels = self._list_labels(name, _OWNER_LABEL)
+            if len(labels) != 1:
+                raise
+        owner, start_time, chain, index = labels[0].groups()
+        restored_from = [chain, int(index)] if chain else None
+        fields = {"owner": owner, "start_time": int(start_time), "restored_from": restored_from}
+        return _decode_timeline(number, fields)
+
+    def _create_label(self, record: str, label: str) -> None:
+        with contextlib.suppress(FileExistsError):
+            self._bucket.create(f"{record}.{label}", b"")
+
+    def _list_labels(self, record: str, pattern: re.Pattern[str]) -> list[re.Match[str]]:
+        """Return the matches of `pattern` among the labels of the object `record`."""
+        folder, _, file = record.partition("/")
+        prefix = f"{file}."
+        names = [name for name in self._bucket.names(folder) if name.startswith(prefix)]
+        return [match for name in names if (match := pattern.fullmatch(name.removeprefix(prefix)))]
+
     def _find_stored_histories(self, listing: Listing) -> dict[int, frozenset[History]]:
         """Return which clusters stored a backup or log entries in each period of ownership, by period number.
 
-        Copies of a cluster that Casty 0.5 has labeled count separately. To save requests, this lists as few
-        folders as possible.
+        Each lineage counts separately. To save requests, this lists as few folders as possible.
         """
         known = self._chains_with_data.intersection(listing.chains)
         stored: dict[int, frozenset[History]] = {}
@@ -253,12 +317,15 @@ def _encode_timeline(timeline: Timeline) -> bytes:
     return json.dumps(fields).encode()
 
 
-def _decode_timeline(number: int, record: bytes) -> Timeline:
-    """Decode the JSON record of an archive's owner, ignoring unknown fields.
+def _label_of(timeline: Timeline) -> str:
+    return ".".join(map(str, [timeline.owner, timeline.start_time, *(timeline.restored_from or ())]))
+
+
+def _decode_timeline(number: int, fields: object) -> Timeline:
+    """Check the parsed JSON record of an archive's owner, ignoring unknown fields.
 
     Raises ValueError if the record is malformed.
     """
-    fields: object = json.loads(record)
     match fields:
         case {"owner": str(owner), "start_time": int(start_time), "restored_from": None}:
             restored_from = None

@@ -1,8 +1,9 @@
 """Stops a new cluster from starting if its backup archive already holds another cluster's data (ACTOR-130).
 
 A node whose disk was lost looks exactly like a new one, and would serve an empty application. Only the archive
-can tell them apart. So a cluster forms only if its archive is readable and empty, and a restored cluster starts
-for the first time only if no other cluster owns the archive. Restarting and joining never wait for the archive.
+can tell them apart. So a cluster forms only if its archive is readable, empty and accepts a write. A restored
+cluster starts for the first time only if no other cluster owns the archive. Restarting and joining never wait
+for the archive.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Final
 from casty.archive.bucket import open_bucket
 from casty.archive.calls import BucketCalls
 from casty.archive.ownership import NotOwnerError, Ownership
+from casty.archive.probe import BucketProbe
 from casty.archive.records import OwnerRecords
 from casty.base import platform
 from casty.base.disk import Disk
@@ -60,7 +62,8 @@ class StartupCheck:
         Checking this early means that a refusal leaves the data directory untouched.
 
         Raises:
-            UnusableStorageError: The node would form a new cluster, but the archive is not known to be empty.
+            UnusableStorageError: The node would form a new cluster, but the archive is not known to be empty
+                and writable.
         """
         if self._is_single_node and self._has_no_files():
             await self._require_empty_archive(self._node.options.node_id or default_node_id)
@@ -72,7 +75,7 @@ class StartupCheck:
 
         Raises:
             UnusableStorageError: The node would form a new single-node cluster, but the archive is not known to
-                be empty. Or the node was just restored, and another cluster owns the archive.
+                be empty and writable. Or the node was just restored, and another cluster owns the archive.
         """
         raft = self._raft()
         if raft.membership_state is MembershipState.FRESH:
@@ -135,14 +138,25 @@ class StartupCheck:
                 listing = await self._calls.run(OwnerRecords(self._bucket).list_archive)
         except OSError as error:
             # The disk and the archive's mount can vanish together, so an unreadable archive counts as occupied.
-            cause = error.strerror or str(error) or f"no answer in {ANSWER_SECONDS:g} seconds"
             raise UnusableStorageError(
                 f"refusing to create a new, empty cluster, because its archive {self._url} cannot be read and "
-                f"may hold the data of a lost disk: {printable(cause)}"
+                f"may hold the data of a lost disk: {_cause_of(error)}"
             ) from error
         if not listing.is_empty:
             raise UnusableStorageError(self._describe_occupied_archive(node_id))
+        # This comes last, so that a cluster which is refused writes nothing to another's archive.
+        await self._require_writable_archive()
         self._has_seen_empty_archive = True
+
+    async def _require_writable_archive(self) -> None:
+        try:
+            async with asyncio.timeout(ANSWER_SECONDS):
+                await BucketProbe(self._bucket, self._calls, self._log).run_once()
+        except OSError as error:
+            raise UnusableStorageError(
+                f"refusing to create a new cluster, because it could not store backups in its archive "
+                f"{self._url}: {_cause_of(error)}"
+            ) from error
 
     def _describe_occupied_archive(self, node_id: str) -> str:
         directory = str(self._node.options.directory or "DIRECTORY")
@@ -172,6 +186,10 @@ class StartupCheck:
             ) from None
         except OSError:
             return  # the node has its data, and the archiver repeats the check before every upload
+
+
+def _cause_of(error: OSError) -> str:
+    return printable(error.strerror or str(error) or f"no answer in {ANSWER_SECONDS:g} seconds")
 
 
 def _is_newly_restored(raft: Raft) -> bool:

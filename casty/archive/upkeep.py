@@ -9,6 +9,7 @@ from casty.archive.decisions import Position
 from casty.archive.expiry import Expiry
 from casty.archive.failures import describe_error
 from casty.archive.integrity import ChainChecker
+from casty.archive.object_storage import ColdStorageError
 from casty.archive.schedule import Schedule
 from casty.archive.writer import ChainWriter
 from casty.base.limited_logger import LimitedLogger
@@ -85,7 +86,7 @@ class Upkeep:
         """
         try:
             await self._checker.check(position)
-        except (UnusableStorageError, FileNotFoundError) as error:
+        except (UnusableStorageError, FileNotFoundError, ColdStorageError) as error:
             text = f"a chain in the archive cannot be restored to its end: {describe_error(error)}"
             self._log.error(f"{text}; the leader will begin a new chain", key=("archive check",))
             self._writer.abandon(position.chain)

@@ -269,6 +269,8 @@ class ChainUploader:
         """
         if not upload.cancelled() and upload.result():
             await self._write_segments()  # the old chain must reach the time of the new one
+            if self._next.position is not None:
+                await self._writer.mark_caught_up(self._next.position.chain)
             self.current = self._next.position
         self._next.end()
         self._schedule.request_segment()

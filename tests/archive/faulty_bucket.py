@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
+from casty.archive.object_storage import ColdStorageError
 from casty.base import platform
 
 
@@ -11,6 +12,7 @@ class FaultyBucket:
     """An in-memory object store whose operations a test can make fail or hang.
 
     The hook `before` is called with each operation and object name before it runs, and may raise or block.
+    Creating a backup, or a piece of one, is the operation "upload".
     """
 
     def __init__(self) -> None:
@@ -18,22 +20,22 @@ class FaultyBucket:
         self.before: Callable[[str, str], object] = lambda operation, name: None
         self.after_create: Callable[[], None] = lambda: None
         self.overwrites = False
+        self.cold: set[str] = set()
+        """The objects in cold storage, which are listed but cannot be read."""
 
     def create(self, name: str, data: bytes) -> None:
-        self.before("create", name)
+        self.before("upload" if "/backup" in name else "create", name)
         if name in self.objects and not self.overwrites:
             raise FileExistsError(name)
         self.objects[name] = data
         self.after_create()
 
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        self.before("upload", name)
-        self.objects[name] = b"".join(chunks)
-
     def read(self, name: str) -> Iterator[bytes]:
         self.before("read", name)
         if name not in self.objects:
             raise FileNotFoundError(name)
+        if name in self.cold:
+            raise ColdStorageError(f"cannot read {name}: the object is in cold storage")
         yield self.objects[name]
 
     def names(self, folder: str = "") -> list[str]:
@@ -42,6 +44,10 @@ class FaultyBucket:
         if folder:
             return sorted(name for parent, name in paths if parent == folder)
         return sorted({parent for parent, _ in paths})
+
+    def discard(self, name: str) -> None:
+        self.before("remove", name)
+        self.objects.pop(name, None)
 
     def remove(self, folder: str) -> None:
         self.before("remove", folder)

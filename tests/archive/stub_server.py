@@ -38,7 +38,7 @@ class StubServer(ThreadingHTTPServer):
     """A fake S3 server that stores objects in memory, and records each request.
 
     Like some imitations of S3, it ignores conditional writes (`If-None-Match`). Its listings are always empty,
-    and it acknowledges multipart uploads and deletions without carrying them out.
+    and it acknowledges deletions without carrying them out.
     """
 
     def __init__(self) -> None:
@@ -67,8 +67,6 @@ class StubServer(ThreadingHTTPServer):
         if "delete" in query:
             deleted = [b"<Deleted>%s</Deleted>" % key for key in re.findall(rb"<Key>.*?</Key>", body)]
             return 200, b"<DeleteResult>%s</DeleteResult>" % b"".join(deleted)
-        if "uploads" in query or "uploadId" in query:
-            return 200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>"
         if method == "PUT":
             self._objects[url.path] = body
             return 200, b""

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -59,31 +58,23 @@ def test_exactly_one_of_several_concurrent_creates_succeeds(bucket: Bucket) -> N
 
 
 @pytest.mark.parametrize("size", [0, 1, LARGE_MIB * MIB + 1])
-def test_upload_is_read_back_in_bounded_chunks(bucket: Bucket, size: int) -> None:
+def test_object_is_read_back_in_bounded_chunks(bucket: Bucket, size: int) -> None:
     data = random.Random(size).randbytes(size)
-    step = MIB - 1
-    bucket.upload("chain/backup", (data[start : start + step] for start in range(0, size, step)))
+    bucket.create("chain/backup", data)
     chunks = list(bucket.read("chain/backup"))
     is_intact = b"".join(chunks) == data  # pytest would take minutes to print a difference
     assert is_intact
     assert all(len(chunk) <= 8 * MIB for chunk in chunks)
 
 
-def test_unfinished_upload_is_invisible_and_its_failure_stores_nothing(bucket: Bucket) -> None:
-    failure = ValueError("the snapshot is damaged")
-
-    def chunks() -> Iterator[bytes]:
-        yield from [bytes(MIB)] * LARGE_MIB
-        with ThreadPoolExecutor(1) as reader:
-            assert reader.submit(bucket.names, "chain").result() == []
-        raise failure
-
-    with pytest.raises(ValueError, match="damaged") as raised:
-        bucket.upload("chain/backup", chunks())
-    assert raised.value is failure
-    assert bucket.names("chain") == []
+def test_discard_deletes_one_object_and_can_be_repeated(bucket: Bucket) -> None:
+    for name in ("b/1", "b/10"):
+        bucket.create(name, b"data")
+    for _ in range(2):
+        bucket.discard("b/1")
+        assert bucket.names("b") == ["10"]
     with pytest.raises(FileNotFoundError):
-        read(bucket, "chain/backup")
+        read(bucket, "b/1")
 
 
 def test_names_are_sorted_and_belong_to_one_folder(bucket: Bucket) -> None:

@@ -18,14 +18,16 @@ import pytest
 import casty
 from casty.archive import object_storage
 from casty.archive.bucket import Bucket, open_bucket
-from tests.archive.stub_server import CREDENTIALS, URL, StubServer, stub_server
+from casty.archive.object_storage import ColdStorageError
+from casty.archive.outages import TransientError
+from casty.cli.main import main
+from tests.archive.stub_server import CREDENTIALS, URL, Response, StubServer, stub_server
 
 pytestmark = pytest.mark.real_time
 
-MIB: Final = 1 << 20
 OPERATIONS: Final[list[Callable[[Bucket], object]]] = [
     lambda bucket: bucket.create("chain/part", b"data"),
-    lambda bucket: bucket.upload("chain/backup", [b"data"]),
+    lambda bucket: bucket.names("chain"),
     lambda bucket: list(bucket.read("chain/part")),
     lambda bucket: bucket.names(),
     lambda bucket: bucket.remove("chain"),
@@ -151,50 +153,94 @@ def test_request_to_a_silent_server_times_out(server: StubServer, monkeypatch: p
         finished.set()
 
 
-@pytest.mark.parametrize("failing", ["partNumber=1&", "partNumber=2&", "POST /backups/shop/a/b?uploadId"])
-def test_failed_upload_is_aborted(server: StubServer, failing: str) -> None:
-    """A multipart upload is aborted on the server if its first part, its last part or its completion fails."""
-    server.intercept = lambda request: (403, b"") if failing in request else None
-    with pytest.raises(PermissionError):
-        open_bucket(URL).upload("a/b", [bytes(object_storage.TRANSFER_BYTES), b"rest"])
-    assert "DELETE /backups/shop/a/b?uploadId=1" in server.requests
+@pytest.mark.parametrize(
+    ("code", "create_error", "read_error"),
+    [
+        ("BlobAlreadyExists", FileExistsError, OSError),
+        ("BlobArchived", FileExistsError, ColdStorageError),
+        ("BlobBeingRehydrated", FileExistsError, ColdStorageError),
+        ("ConditionalRequestConflict", TransientError, TransientError),
+        ("ContainerBeingDeleted", FileNotFoundError, FileNotFoundError),
+    ],
+)
+def test_status_409_means_that_the_name_is_taken_only_if_it_is(
+    server: StubServer, code: str, create_error: type[OSError], read_error: type[OSError]
+) -> None:
+    bucket = open_bucket(URL)
+    bucket.create("chain/part", b"data")
+    conflict = (409, f"<Error><Code>{code}</Code></Error>".encode())
+    server.intercept = lambda request: None if request.startswith("HEAD") else conflict
+    with pytest.raises(create_error) as on_create:
+        bucket.create("chain/part", b"data")
+    with pytest.raises(read_error) as on_read:
+        list(bucket.read("chain/part"))
+    assert (on_create.type, on_read.type) == (create_error, read_error)
 
 
-def test_error_of_the_source_survives_a_failed_abort(server: StubServer) -> None:
-    def chunks() -> Iterator[bytes]:
-        yield b"data"
-        raise LookupError("the snapshot is damaged")
+@pytest.mark.parametrize("page", [b"<html><body>Sign in</body></html>", b"<html><meta charset=utf-8></html>"])
+@pytest.mark.parametrize("status_of_objects", [200, 404])
+def test_web_page_is_not_an_empty_archive(
+    server: StubServer, tmp_path: Path, capsys: pytest.CaptureFixture[str], page: bytes, status_of_objects: int
+) -> None:
+    """[ACTOR-131] `--if-missing` fails, where it would otherwise let a node start empty."""
+    server.intercept = lambda request: (200 if "list-type" in request else status_of_objects, page)
+    assert main(["restore", URL, str(tmp_path / "new"), "--node-id", "n1", "--if-missing"]) != 0
+    assert "answers like a web server" in capsys.readouterr().err
 
-    server.intercept = lambda request: (403, b"HUNTER2") if request.startswith("DELETE") else None
-    with pytest.raises(LookupError) as raised:
-        open_bucket(URL).upload("a/b", chunks())
-    assert_no_secret(raised.value)
-    assert server.requests[-1].startswith("DELETE")
+
+@pytest.mark.parametrize(
+    ("key", "folder"), [("shop//notes.txt", "shop//"), ("shop/../{notes}", "shop/../"), ("shop/a\tb", None)]
+)
+def test_foreign_key_that_breaks_listings_is_named(server: StubServer, key: str, folder: str | None) -> None:
+    def list_key(request: str) -> Response:
+        if folder and "delimiter" in request:
+            item = f"<CommonPrefixes><Prefix>{folder}</Prefix></CommonPrefixes>"
+        else:
+            date = "<LastModified>2027-01-04T10:00:00Z</LastModified>"
+            item = f"<Contents><Key>{key}</Key><Size>1</Size>{date}</Contents>"
+        return 200, f"<ListBucketResult>{item}</ListBucketResult>".encode()
+
+    server.intercept = list_key
+    with pytest.raises(OSError, match="delete or move") as raised:
+        open_bucket(URL).names()
+    assert repr(key) in str(raised.value)
 
 
-@pytest.mark.extended
-def test_upload_reads_only_a_bounded_distance_ahead_of_the_server(server: StubServer) -> None:
-    def chunks() -> Iterator[bytes]:
-        chunk = bytes(MIB)
-        for read_mib in range(96):
-            parts = sum("partNumber" in request for request in server.requests)
-            assert read_mib * MIB - parts * object_storage.TRANSFER_BYTES <= 24 * MIB
-            yield chunk
-
-    open_bucket(URL).upload("a/b", chunks())
+@pytest.mark.parametrize(
+    ("response", "advice"),
+    [
+        ((403, b"<Error><Code>AccessDenied</Code></Error>"), "access was denied"),
+        (
+            (400, b"<Error><Code>InvalidRequest</Code><Message>with Object Lock parameters</Message></Error>"),
+            "set AWS_CHECKSUM_ALGORITHM=SHA256",
+        ),
+        (None, "ignores conditional writes"),
+    ],
+)
+async def test_new_cluster_refuses_a_bucket_that_cannot_hold_its_backups(
+    server: StubServer, tmp_path: Path, response: Response | None, advice: str
+) -> None:
+    """[ACTOR-130] The refusal says what to change, and leaves the data directory untouched."""
+    server.intercept = lambda request: response if request.startswith("PUT") else None
+    with pytest.raises(casty.UnusableStorageError, match=advice):
+        async with casty.embedded(tmp_path / "data", lambda system: None, archive=URL):
+            pass
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.extended
 async def test_node_archives_nothing_in_a_server_that_ignores_conditional_writes(
     server: StubServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node backs up nothing to an S3 server that ignores conditional writes, and logs why.
+    """An existing node backs up nothing to an S3 server that ignores conditional writes, and logs why.
 
     Two writers could overwrite each other's files there. The node uploads only the probes that detect this.
     """
+    async with casty.embedded(tmp_path, lambda system: None):
+        pass
     async with casty.embedded(tmp_path, lambda system: None, archive=URL), asyncio.timeout(30):
         while "conditional writes" not in caplog.text:
             await asyncio.sleep(0.02)
-    written = [request for request in server.requests if request.startswith("PUT") or "upload" in request]
+    written = [request for request in server.requests if request.startswith("PUT")]
     assert written
     assert all("probe" in request for request in written)

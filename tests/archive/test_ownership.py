@@ -95,7 +95,7 @@ async def test_replaced_owner_serves_without_archiving_until_it_takes_the_archiv
     """
     system = await cluster.start(3, setup_notes, archive=URL)
     await asyncio.sleep(2)
-    assert len(bucket.names("directories-0000000000")) == 3
+    assert OwnerRecords(bucket).count_members(listing_of(bucket).current) == 3
     take_over(bucket, OTHER)
     await write(system, "after the take-over")
     await asyncio.sleep(12)

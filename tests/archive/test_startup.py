@@ -167,3 +167,18 @@ async def test_fencing_tokens_rise_after_a_restore_that_lacks_the_latest_renewal
         system.lease("printer") as lease,
     ):
         assert lease.token > lost_token
+
+
+@pytest.mark.extended
+async def test_empty_members_stay_unready_until_the_archive_accepts_a_write(
+    cluster: Cluster, bucket: FaultyBucket, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-130] New members do not form a cluster on a read-only bucket."""
+    bucket.fail("create")
+    starting = asyncio.create_task(cluster.start(3, setup_notes, archive=URL))
+    await asyncio.sleep(8)
+    assert [system.health().is_ready for system in cluster.systems.values()] == [False] * 3
+    assert "could not store backups" in caplog.text
+    bucket.heal()
+    system = await starting
+    assert await system.ref("notes/a", Notes).ask("a note") == 1

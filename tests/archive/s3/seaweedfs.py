@@ -13,6 +13,9 @@ import urllib.request
 from pathlib import Path
 from typing import Final
 
+from obstore.exceptions import GenericError
+from obstore.store import S3Store
+
 BUCKET: Final = "backups"
 ACCESS_KEY: Final = "AKIATESTACCESSKEY123"
 SECRET_KEY: Final = "test-secret-key-that-no-log-may-show"
@@ -95,7 +98,12 @@ class SeaweedFS:
 
     def list_unfinished_uploads(self) -> list[str]:
         """Return the multipart uploads that have been neither completed nor aborted."""
-        listing = json.loads(self._ask_filer("GET", f"buckets/{BUCKET}/.uploads/"))
+        if f"/buckets/{BUCKET}/.uploads" not in self._list_folder(f"buckets/{BUCKET}/"):
+            return []  # the first multipart upload creates this folder
+        return self._list_folder(f"buckets/{BUCKET}/.uploads/")
+
+    def _list_folder(self, path: str) -> list[str]:
+        listing = json.loads(self._ask_filer("GET", path))
         return [entry["FullPath"] for entry in listing["Entries"] or []]
 
     def wait_until_ready(self) -> None:
@@ -107,12 +115,23 @@ class SeaweedFS:
                 # Writing through the filer creates the bucket, and shows that a volume is available.
                 self._ask_filer("PUT", f"buckets/{BUCKET}/ready", bytes(4096))
                 socket.create_connection(("127.0.0.1", self._ports["s3.port"]), timeout=5).close()
-            except OSError:
+                # The first write through S3 can still wait for over 10 seconds, which a new cluster does not.
+                self._open_store().put("ready", bytes(4096))
+            except (OSError, GenericError):
                 time.sleep(0.1)
             else:
                 return
         log = (self._directory / "log").read_text(errors="replace")
         raise RuntimeError(f"SeaweedFS did not start; its log ends with:\n{log[-4000:]}")
+
+    def _open_store(self) -> S3Store:
+        return S3Store(
+            BUCKET,
+            endpoint=self.endpoint,
+            access_key_id=ACCESS_KEY,
+            secret_access_key=SECRET_KEY,
+            client_options={"allow_http": True},
+        )
 
     def _ask_filer(self, method: str, path: str, body: bytes | None = None) -> bytes:
         url = f"http://127.0.0.1:{self._ports['filer.port']}/{path}"

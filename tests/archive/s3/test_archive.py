@@ -12,13 +12,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from random import Random
 from typing import Final
 
 import pytest
 
 import casty
-from casty.archive import schedule
-from tests.archive.s3.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedFS
+from casty.archive import chains, schedule
+from casty.archive.bucket import open_bucket
+from tests.archive.notes import Notes, complete_chains, setup_notes
+from tests.archive.s3.seaweedfs import ACCESS_KEY, READ_ONLY_ACCESS_KEY, SECRET_KEY, SeaweedFS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -150,6 +153,63 @@ async def test_outage_is_reported_and_archiving_resumes(
                 await asyncio.sleep(0.2)
         # The node is still running, so its shutdown has not archived anything.
         assert await restore_balance(url, tmp_path / "restored") == 111
+
+
+async def test_new_cluster_refuses_read_only_credentials(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", READ_ONLY_ACCESS_KEY)
+    with pytest.raises(casty.UnusableStorageError, match=r"could not store backups.*access was denied"):
+        async with casty.embedded(tmp_path / "data", setup_bank, archive=url):
+            pass
+
+
+KILLED_NODE: Final = """
+import asyncio, os, signal, sys
+import casty
+from casty.archive.object_storage import ObjectStorage
+from tests.archive.notes import setup_notes
+
+create = ObjectStorage.create
+
+def create_then_die(bucket, name, data):
+    create(bucket, name, data)
+    if "/backup-" in name:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+async def main():
+    async with casty.embedded(sys.argv[1], setup_notes, archive=sys.argv[2]):
+        await asyncio.sleep(120)
+
+ObjectStorage.create = create_then_die
+asyncio.run(main())
+"""
+"""A program that is killed after the first piece of its backup."""
+
+
+async def test_backup_that_is_killed_leaves_only_objects_that_a_listing_finds(
+    url: str, seaweedfs: SeaweedFS, tmp_path: Path
+) -> None:
+    """[ACTOR-127] Retention can remove what SIGKILL has left, and the next backup is restorable."""
+    async with casty.embedded(tmp_path / "data", setup_notes) as system:
+        for number in range(40):
+            await system.ref(f"notes/{number}", Notes).ask(Random(number).randbytes(250_000).hex())
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", KILLED_NODE, tmp_path / "data", url, cwd=Path(__file__).parents[3]
+    )
+    assert await process.wait() == -9
+    bucket = open_bucket(url)
+    (killed,) = chains.chains_in(bucket)
+    assert f"{killed.name}/{bucket.names(killed.name)[1]}" == chains.piece_name(killed.name, 1)
+    assert complete_chains(bucket) == []
+    assert seaweedfs.list_unfinished_uploads() == []
+
+    async with casty.embedded(tmp_path / "data", setup_notes, archive=url):
+        await wait_until(lambda: bool(complete_chains(bucket)))
+    status, output = await run_casty("restore", url, tmp_path / "restored", "--node-id", "n1")
+    assert status == 0, output
+    async with casty.embedded(tmp_path / "restored", setup_notes) as system:
+        assert [await system.ref(f"notes/{number}", Notes).ask("") for number in range(40)] == [2] * 40
 
 
 @pytest.mark.parametrize(

@@ -5,33 +5,30 @@ Most of the tests come from `test_bucket_contract.py`, which runs them on a dire
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from casty.archive.bucket import Bucket, open_bucket
-from tests.archive.s3.seaweedfs import SeaweedFS
 from tests.archive.test_bucket_contract import (
-    MIB,
     test_create_refuses_a_taken_name,
+    test_discard_deletes_one_object_and_can_be_repeated,
     test_exactly_one_of_several_concurrent_creates_succeeds,
     test_missing_bucket_is_neither_empty_nor_created,
     test_names_are_sorted_and_belong_to_one_folder,
+    test_object_is_read_back_in_bounded_chunks,
     test_remove_deletes_one_folder_and_can_be_repeated,
-    test_unfinished_upload_is_invisible_and_its_failure_stores_nothing,
-    test_upload_is_read_back_in_bounded_chunks,
 )
 
 # Pytest collects the imported tests here too, with the fixtures below.
 __all__ = [
     "test_create_refuses_a_taken_name",
+    "test_discard_deletes_one_object_and_can_be_repeated",
     "test_exactly_one_of_several_concurrent_creates_succeeds",
     "test_missing_bucket_is_neither_empty_nor_created",
     "test_names_are_sorted_and_belong_to_one_folder",
+    "test_object_is_read_back_in_bounded_chunks",
     "test_remove_deletes_one_folder_and_can_be_repeated",
-    "test_unfinished_upload_is_invisible_and_its_failure_stores_nothing",
-    "test_upload_is_read_back_in_bounded_chunks",
 ]
 
 pytestmark = [pytest.mark.real_time, pytest.mark.slow]
@@ -45,18 +42,6 @@ def bucket(url: str) -> Bucket:
 @pytest.fixture
 def missing_bucket(url: str) -> Bucket:
     return open_bucket("s3://missing/shop")
-
-
-def test_failed_upload_leaves_no_parts_on_the_server(url: str, seaweedfs: SeaweedFS) -> None:
-    def chunks() -> Iterator[bytes]:
-        yield from [bytes(MIB)] * 2
-        assert len(seaweedfs.list_unfinished_uploads()) == len(before) + 1
-        raise LookupError
-
-    before = seaweedfs.list_unfinished_uploads()
-    with pytest.raises(LookupError):
-        open_bucket(url).upload("chain/backup", chunks())
-    assert seaweedfs.list_unfinished_uploads() == before
 
 
 def test_folder_with_more_objects_than_one_response_holds(url: str) -> None:

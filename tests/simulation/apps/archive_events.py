@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from unittest.mock import patch
 
-from casty.archive import schedule
+from casty.archive import chains, schedule
 from casty.cli.admin.progress import run_scan
+from casty.raft.types import Snapshot
 from tests.cluster.inside import node_parts
 from tests.simulation.apps import archive_restores, bucket, health, load
-from tests.simulation.apps.archive_model import CLOCK_ERROR_SECONDS, DAY_SECONDS
+from tests.simulation.apps.archive_model import CLOCK_ERROR_SECONDS, DAY_SECONDS, MemberBucket
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.plan import Archive
 from tests.simulation.apps.workloads import burst
@@ -20,16 +21,29 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 ERASURE_DAYS = 2
 """Deleted data leaves the archive at most this many days after `archive_days`."""
+BACKUP_PIECE_BYTES = 4096
 WRITES_DURING_OUTAGE = 25
 """More entries than most seeds keep after a snapshot, so that the outage leaves a hole."""
 
 
 @contextlib.contextmanager
 def short_intervals(settings: Archive | None) -> Generator[None]:
-    """Make the archiver upload log segments at the interval in `settings`, so that a short run has many."""
+    """Make the archiver upload log segments at the interval in `settings`, so that a short run has many.
+
+    Backups come in small pieces, and their snapshots are read through `MemberBucket`, which may damage them.
+    """
+    write_backup = chains.write_backup
+
+    def write_through_bucket(
+        target: MemberBucket, chain: str, snapshot: Snapshot, data: Iterable[bytes]
+    ) -> None:
+        write_backup(target, chain, snapshot, [target.read_snapshot(data)])
+
     with contextlib.ExitStack() as patches:
         if settings is not None:
             patches.enter_context(patch.object(schedule, "SEGMENT_SECONDS", settings.segment_seconds))
+            patches.enter_context(patch.object(chains, "BACKUP_PIECE_BYTES", BACKUP_PIECE_BYTES))
+            patches.enter_context(patch.object(chains, "write_backup", write_through_bucket))
         yield
 
 

@@ -268,9 +268,11 @@ class MemberBucket(RemoteBucket):
             self._model.record_committed(self._history, first, entries)
         super().create(name, data)
 
-    def collect(self, chunks: Iterable[bytes]) -> bytes:
+    def read_snapshot(self, chunks: Iterable[bytes]) -> bytes:
+        """Read the data of a backup that is about to be uploaded, and damage it if an event says so."""
+        self._storage.request(self._process, lambda: None)  # the leader may take another snapshot meanwhile
         if not self._model.damages_next_backup:
-            return super().collect(chunks)
+            return b"".join(chunks)
         self._model.damages_next_backup = False
         self._world.counts["snapshots damaged during an upload"] += 1
         names = self._process.files.cached_names
@@ -278,22 +280,27 @@ class MemberBucket(RemoteBucket):
         for file, content in intact:
             file.cached = content[:-1] + bytes([content[-1] ^ 1])
         try:
-            return super().collect(chunks)
+            return b"".join(chunks)
         finally:
             for file, content in intact:
                 file.cached = content
 
-    def store(self, name: str, data: bytes, *, is_exclusive: bool) -> None:
-        if not is_exclusive and name in self._contents.objects:
-            if self._contents.objects[name] != data:
-                self._world.violate("an archived object never changes", f"{self._history.name} replaces {name}")
-            return
-        super().store(name, data, is_exclusive=is_exclusive)
+    def discard(self, name: str) -> None:
+        chain, _, leaf = name.partition("/")
+        is_unfinished_piece = leaf.startswith("backup-") and chain not in self._model.chains
+        if name in self._contents.objects and not is_unfinished_piece:
+            self._world.violate("an archived object never changes", f"{self._history.name} discards {name}")
+        super().discard(name)
+
+    def store(self, name: str, data: bytes) -> None:
+        super().store(name, data)
         chain, _, leaf = name.partition("/")
         if leaf == chains.START_MARKER:
             self._model.record_start_marker(chain)
         elif leaf == chains.BACKUP:
             self._model.record_backup(chain, self._history)
+        elif name == chains.piece_name(chain, 2):
+            self._world.counts["backups in several pieces"] += 1
         for first in chains.segment_indexes([leaf]):
             self._model.record_segment(chain, first, self._history)
 

@@ -268,7 +268,8 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
     objects = dict(world.archive.storage.contents.objects)
     folder = stored.chain.name
     firsts = chains.segment_indexes(world.archive.storage.contents.names(folder))
-    names = [f"{folder}/{chains.BACKUP}", *(chains.segment_name(folder, first) for first in firsts)]
+    pieces = [name for name in sorted(objects) if name.startswith(f"{folder}/backup-")]
+    names = [*pieces, f"{folder}/{chains.BACKUP}", *(chains.segment_name(folder, first) for first in firsts)]
     name = rng.choice(names)
     data = objects.pop(name)
     offset = rng.randrange(len(data))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from random import Random
 from threading import Thread, current_thread
 from typing import NamedTuple
@@ -30,8 +30,8 @@ class MemoryBucket:
             raise FileExistsError(errno.EEXIST, "the object exists", name)
         self.objects[name] = data
 
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        self.objects[name] = b"".join(chunks)
+    def discard(self, name: str) -> None:
+        self.objects.pop(name, None)
 
     def read(self, name: str) -> Iterator[bytes]:
         if name not in self.objects:
@@ -141,12 +141,12 @@ class RemoteBucket:
         self._process = process
 
     def create(self, name: str, data: bytes) -> None:
-        self._storage.request(self._process, lambda: self.store(name, data, is_exclusive=True), is_write=True)
+        self._storage.request(self._process, lambda: self.store(name, data), is_write=True)
 
-    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        self._storage.request(self._process, lambda: None)  # the leader may take another snapshot meanwhile
-        data = self.collect(chunks)
-        self._storage.request(self._process, lambda: self.store(name, data, is_exclusive=False), is_write=True)
+    def discard(self, name: str) -> None:
+        if self._storage.conditions.forbids_deletion:
+            raise PermissionError(errno.EACCES, "the simulated bucket forbids deletion")
+        self._storage.request(self._process, lambda: self.delete([name]), is_write=True)
 
     def read(self, name: str) -> Iterator[bytes]:
         yield from self._storage.request(self._process, lambda: self._contents.read(name))
@@ -163,19 +163,9 @@ class RemoteBucket:
         self._storage.request(self._process, lambda: self.delete(names[:middle]), is_write=True)
         self._storage.request(self._process, lambda: self.delete(names[middle:]), is_write=True)
 
-    def collect(self, chunks: Iterable[bytes]) -> bytes:
-        """Join the chunks of an upload into one object. A subclass overrides this to inject damage."""
-        return b"".join(chunks)
-
-    def store(self, name: str, data: bytes, *, is_exclusive: bool) -> None:
-        """Store an object, at the moment when its request reaches the simulated service.
-
-        If `is_exclusive` is true and the object exists, raise FileExistsError instead of replacing it.
-        """
-        if is_exclusive:
-            self._contents.create(name, data)
-        else:
-            self._contents.upload(name, [data])
+    def store(self, name: str, data: bytes) -> None:
+        """Store an object, at the moment when its request reaches the simulated service."""
+        self._contents.create(name, data)
 
     def delete(self, names: list[str]) -> None:
         """Carry out a deletion that has reached the service."""
