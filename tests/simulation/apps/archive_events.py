@@ -21,7 +21,7 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 ERASURE_DAYS = 2
 """Deleted data leaves the archive at most this many days after `archive_days`."""
-BACKUP_PIECE_BYTES = 4096
+BACKUP_PIECE_BYTES = 1024
 WRITES_DURING_OUTAGE = 25
 """More entries than most seeds keep after a snapshot, so that the outage leaves a hole."""
 

@@ -146,7 +146,7 @@ class RemoteBucket:
     def discard(self, name: str) -> None:
         if self._storage.conditions.forbids_deletion:
             raise PermissionError(errno.EACCES, "the simulated bucket forbids deletion")
-        self._storage.request(self._process, lambda: self.delete([name]), is_write=True)
+        self._storage.request(self._process, lambda: self._contents.discard(name), is_write=True)
 
     def read(self, name: str) -> Iterator[bytes]:
         yield from self._storage.request(self._process, lambda: self._contents.read(name))
