@@ -80,12 +80,13 @@ class FlatValues:
 def _of_record(codec: DataclassCodec) -> Copy | None:
     if isinstance(codec, ConvertedCodec) or not is_built_directly(codec):
         return None
-    hints = field_hints(codec.cls)
+    cls: Any = codec.cls
+    hints = field_hints(cls)
     if not all(key in hints and _is_scalar(hints[key], _HINT_LEVELS_MAX) for key in codec.keys):
         return None
     # The copy of a list relies on `==` to notice that one of its items has been replaced.
-    compares_all = is_named_tuple(codec.cls) or (
-        has_generated(codec.cls, "__eq__") and all(field.compare for field in record_fields(codec.cls))
+    compares_all = is_named_tuple(cls) or (
+        has_generated(cls, "__eq__") and all(field.compare for field in record_fields(cls))
     )
     return _constant if compares_all and not is_mutable(codec) else codec.values_of
 

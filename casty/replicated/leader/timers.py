@@ -15,7 +15,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from casty.base.addresses import is_reserved
+from casty.base.addresses import actor_type_of
 from casty.base.futures import fail, settle
 from casty.base.sorted_map import end_of
 from casty.base.timer import Timer
@@ -31,7 +31,7 @@ from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
+from casty.replicated.store.keys import BUILT_IN, DEAD, DUE, TIMERS, Channel, TimerRecord
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
@@ -172,7 +172,7 @@ class Timers(Delivery, SliceObserver):
         blocked = self.problems if self._pipeline.is_ready else {}
         late: list[str] = []
         for address in read:
-            if isinstance(address, str) and not is_reserved(address):
+            if isinstance(address, str) and actor_type_of(address) not in BUILT_IN:
                 prefix = store_keys.prefix_of(TIMERS, address)
                 key = data.first(prefix)
                 while key is not None and key in blocked:

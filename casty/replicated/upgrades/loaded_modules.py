@@ -10,7 +10,7 @@ import hashlib
 import sys
 import sysconfig
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 from casty.replicated.upgrades.source_code import read_file
@@ -23,8 +23,9 @@ def hash_loaded_modules() -> bytes:
     """Return a hash that changes if the file of any module that is loaded now is edited."""
     python_folder = sysconfig.get_path("stdlib")
     digest = hashlib.blake2b()
-    for name, module in sorted(sys.modules.copy().items()):
-        if not issubclass(type(module), ModuleType):
+    modules: dict[str, Any] = sys.modules.copy()  # a program may put any object there
+    for name, module in sorted(modules.items()):
+        if not issubclass(type(cast("object", module)), ModuleType):
             continue
         # Ordinary attribute access would run a module that loads lazily.
         namespace: dict[str, Any] = object.__getattribute__(module, "__dict__")

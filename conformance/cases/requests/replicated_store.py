@@ -403,11 +403,30 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
     why: for example, an expired seat hold must be released before the next reservation is handled
     """
     session = b"s" * 16
-    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
-    for number in range(2000):
-        keys |= timer_records(100 + number, 2000, ["add", 1])
+    keys = counter_with_due_timers(2000) | {b"s" + session: pack(["", 0, now_ms()])}
     _, client = await start_as_successor(env, keys)
     await Session(client, session).expect(ok(2001), session_message(1, ["add", 1]))
+
+
+@case("Q-100", "REPLICA-20", level=Level.STRICT, capabilities=CAPS)
+async def due_timers_come_before_a_query(env: CaseEnv) -> None:
+    """A leader runs an actor's due timers before it answers a query.
+
+    given: n2 has written a counter with 2,000 due timers that add 1. Then n1 is elected
+    when: a client sends a query immediately
+    expect: the reply 2,000, which shows that all timers ran first
+    why: after an outage, a query must not accept a session that a timer should have ended
+    """
+    _, client = await start_as_successor(env, counter_with_due_timers(2000))
+    expect_response(await client.request_with_retries("query", *GET), ok(2000), "the query")
+
+
+def counter_with_due_timers(count: int) -> dict[bytes, bytes]:
+    """Return the store keys of a counter at 0, with timers that each add 1 and are long overdue."""
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0)}
+    for number in range(count):
+        keys |= timer_records(100 + number, 2000, ["add", 1])
+    return keys
 
 
 @case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
