@@ -8,9 +8,7 @@ then let its own `CancelledError` escape, and end the holder's task in silence.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
-
-_MESSAGE: Final = "the lease was lost"
+from typing import Any
 
 
 class Interruption:
@@ -24,6 +22,10 @@ class Interruption:
         self._count_at_entry = self._count_at_request = task.cancelling()
         self._scheduled: asyncio.Handle | None = None
         self._has_cancelled = False
+        self.is_closed = False
+
+    def __repr__(self) -> str:
+        return "<the lease was lost>"
 
     @property
     def is_requested(self) -> bool:
@@ -37,10 +39,11 @@ class Interruption:
 
     def _cancel(self) -> None:
         self._has_cancelled = True
-        self._task.cancel(_MESSAGE)
+        self._task.cancel(self)  # the message identifies our CancelledError
 
     def close(self, error: BaseException | None) -> bool:
         """Withdraw the request, and return whether it alone has caused `error`, with which the block exits."""
+        self.is_closed = True
         if self._scheduled is not None:
             self._scheduled.cancel()
         if not self._has_cancelled:
@@ -48,13 +51,18 @@ class Interruption:
         count = self._task.uncancel()
         if not isinstance(error, asyncio.CancelledError):
             return False
-        return count <= self._count_at_entry or (count <= self._count_at_request and _is_ours(error))
+        return count <= self._count_at_entry or (count <= self._count_at_request and not _is_wanted(error))
 
 
-def _is_ours(error: BaseException | None) -> bool:
-    """Return False if `error` is another party's cancellation, or has interrupted the handling of one."""
+def _is_wanted(error: BaseException | None) -> bool:
+    """Return whether `error`, or one whose handling it has interrupted, is a cancellation that still stands.
+
+    That is any cancellation but those of closed interruptions. The lease of an outer block may be lost too.
+    """
     while error is not None:
-        if isinstance(error, asyncio.CancelledError) and error.args != (_MESSAGE,):
-            return False
+        if isinstance(error, asyncio.CancelledError):
+            source = error.args[0] if error.args else None
+            if not (isinstance(source, Interruption) and source.is_closed):
+                return True
         error = error.__context__
-    return True
+    return False

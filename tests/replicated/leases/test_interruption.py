@@ -58,3 +58,23 @@ async def test_a_lost_lease_is_told_apart_from_a_cancellation(cluster, work, can
         holder.cancel()
     with pytest.raises(LeaseLostError if cancel_at is None else asyncio.CancelledError):
         await holder
+
+
+@pytest.mark.parametrize("has_survived", [False, True])
+async def test_an_inner_lease_does_not_swallow_the_loss_of_an_outer_one(cluster, has_survived):
+    """[ACTOR-51] The inner lease is lost while its block handles the outer one's cancellation."""
+    system = await cluster.start(1)
+
+    async def hold():
+        async with system.lease("outer", duration=2):
+            with suppress(LeaseLostError):
+                async with system.lease("inner", duration=6):
+                    if has_survived:
+                        await survive_a_task_group()
+                    await clean_up_slowly()
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    with pytest.raises(LeaseLostError, match="outer"):
+        await holder
