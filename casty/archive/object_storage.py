@@ -294,12 +294,13 @@ def _diagnose(error: BaseException, provider: str, *, is_create: bool) -> tuple[
     # A bulk deletion reports a code for each object, in a response that succeeds as a whole.
     codes = re.findall(r"(?:<Code>|\(code: )(\w+)", text)
     code = next((each for each in codes if each in _ADVICE_BY_CODE), None)
-    # obstore raises AlreadyExistsError for every status 409, whatever the request and the code were.
-    if is_create and isinstance(error, AlreadyExistsError) and (code is None or code in _COLD_CODES):
-        return FileExistsError, "the name is taken"
-
     match = re.search(r"status code: (\d{3})\b", text)
     status = int(match[1]) if match else None
+    # obstore raises AlreadyExistsError for a failed condition, but also for every status 409, with any code.
+    is_other_conflict = status == 409 and not set(codes) <= {"BlobAlreadyExists", *_COLD_CODES}
+    if is_create and isinstance(error, AlreadyExistsError) and not is_other_conflict:
+        return FileExistsError, "the name is taken"
+
     phrase = next((each for each in _ADVICE_BY_PHRASE if each in text), "")
     is_web_page = status in (404, 405) and "<html" in text.lower()
     is_missing = isinstance(error, FileNotFoundError) and not is_web_page

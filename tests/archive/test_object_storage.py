@@ -160,6 +160,7 @@ def test_request_to_a_silent_server_times_out(server: StubServer, monkeypatch: p
         ("BlobArchived", FileExistsError, ColdStorageError),
         ("BlobBeingRehydrated", FileExistsError, ColdStorageError),
         ("ConditionalRequestConflict", TransientError, TransientError),
+        ("InvalidBucketState", OSError, OSError),
         ("ContainerBeingDeleted", FileNotFoundError, FileNotFoundError),
     ],
 )
