@@ -6,6 +6,7 @@ chooses the format, so we try the common ones. Snapshots in any other format mus
 
 from __future__ import annotations
 
+import copyreg
 import gzip
 import json
 import pickle
@@ -62,7 +63,9 @@ def _canonical(value: Any, parents: tuple[int, ...]) -> Hashable:
         return tuple(_canonical(item, parents) for item in cast("Iterable[object]", value))
     if isinstance(value, Mapping | set | frozenset) and not isinstance(value, OrderedDict):
         return frozenset(Counter(_canonical(item, parents) for item in _items(value)).items())
-    parts = cast("Any", value).__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # the state that pickle would save
+    # This is the state that pickle would save. Protocol 5 would wrap the data of an array in a buffer.
+    reduce: Any = copyreg.dispatch_table.get(type(cast("object", value)))
+    parts = reduce(value) if reduce else cast("Any", value).__reduce_ex__(4)
     return _canonical((*parts[:3], *(list(items or ()) for items in parts[3:5])), parents)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import pickle
+import re
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -50,5 +51,5 @@ def test_states_that_contain_themselves_are_compared() -> None:
         state["self"] = state
         return pickle.dumps(state)
 
-    assert are_equal(cyclic(a=1, b=len), cyclic(b=len, a=1))
+    assert are_equal(cyclic(a=re.compile("a"), b=len), cyclic(b=len, a=re.compile("a")))
     assert not are_equal(cyclic(a=1, b=2), cyclic(a=2, b=1))
