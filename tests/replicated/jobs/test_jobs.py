@@ -296,7 +296,8 @@ async def test_success_reported_after_job_failed_becomes_a_dead_letter(world: Wo
 
 
 @pytest.mark.parametrize(
-    ("how", "may_have_acted"), [("replicated", True), ("local", True), ("own", False), ("replaced", False)]
+    ("how", "may_have_acted"),
+    [("replicated", True), ("local", True), ("returned", True), ("own", False), ("replaced", False)],
 )
 async def test_only_the_handlers_own_rejection_means_that_it_had_no_effect(
     world: World, how: str, may_have_acted: bool
@@ -318,7 +319,10 @@ async def test_only_the_handlers_own_rejection_means_that_it_had_no_effect(
         async with world.system.lease("card"):
             raise DeclinedError
 
-    world.system.worker(Once, act)
+    def delegate(job: Once, ctx: JobContext) -> Any:
+        return world.system.ref("owner", Owner).ask("fail")
+
+    world.system.worker(Once, delegate if how == "returned" else act)
     await world.begin(Once())
     await asyncio.sleep(5)
     [(kind, _, flag)] = await world.ends()
