@@ -35,7 +35,7 @@ MARKER: Final = Struct("=Q")
 CLOSED: Final = 0
 UNKNOWN: Final = 1
 
-CLOSE_SECONDS: Final = 1.0
+CLOSE_SECONDS: Final = 5.0
 """How long a shutdown waits for a disk that hangs."""
 
 

@@ -37,8 +37,8 @@ TEMPORARY_FILE: Final = FILE + ".new"
 DELAY_SECONDS: Final = 0.02
 """How long changes are collected before they are written."""
 
-CLOSE_SECONDS: Final = 1.0
-"""How long a shutdown waits for the last write."""
+CLOSE_SECONDS: Final = 5.0
+"""How long a shutdown waits for the last write. On a disk that is merely slow, it must not outlive the node."""
 
 APPENDED_BYTES_MIN: Final = 64 << 10
 """The file is rewritten as a single update once it has doubled, and has grown by at least this much."""
