@@ -116,7 +116,7 @@ HANGING = "tests.processes.hanging_disk"
 async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: SIGTERM stops a node whose log sync hangs, and the node acknowledges no unsynced command."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
-    async with node(tmp_path, "sync_data", "8", *data, *ALONE, module=HANGING) as hanging:
+    async with node(tmp_path, "sync_data", "24", *data, *ALONE, module=HANGING) as hanging:
         await hanging.ready()
         peer = await hanging.connect()
         await peer.greet()
