@@ -48,6 +48,7 @@ def quoted_rules(level: Level) -> Mapping[str, Rule]:
     """Return the rules that reports can quote at a level, by id.
 
     At the level `raft`, each rule's source is a section of the paper or, failing that, a step of the tutorial.
+    Only a capability's rule may have neither.
     """
     if level is not Level.RAFT:
         return RULES
@@ -57,9 +58,12 @@ def quoted_rules(level: Level) -> Mapping[str, Rule]:
     for id in ids:
         rule = RULES[id]
         citable = steps if id in steps else ids
-        is_ours = rule.source in ("", "casty")
+        if rule.source not in ("", "casty"):
+            source = _with_publication(rule.source)
+        else:
+            source = f"tutorial step {steps[id]}" if id in steps else rule.source
         quoted[id] = rule._replace(
-            source=f"tutorial step {steps[id]}" if is_ours else _with_publication(rule.source),
+            source=source,
             text=citing_only(citable, rule.text),
             why=citing_only(citable, rule.why),
             clauses=tuple(citing_only(citable, clause) for clause in rule.clauses),

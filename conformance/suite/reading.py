@@ -56,6 +56,9 @@ _INTRODUCTION: Final = """\
 explains all that a node needs for it, so use this list for reference. A failure at this level cites no other
 rule. Where a rule demands more than the paper and the tutorial do, only the higher levels check that.
 
+A declared capability brings its safety checks into this level: `snapshot` adds Figure 13 of the paper, and
+`members` adds its section 6. Casty's own rules for them, such as a snapshot's checksum, belong to `core`.
+
 {raft_rules}
 
 ## The levels `core` and `strict`
