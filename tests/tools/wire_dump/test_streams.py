@@ -82,7 +82,7 @@ def test_a_gap_loses_only_frames_in_its_direction() -> None:
     tcp = TcpBuilder().greet().skip(1000).send(BEATS[0])
     tcp.later(2).send(answer("n2", 0), back=True).send(BEATS[1]).send(answer("n2", 1), back=True).send(BEATS[2])
     found = events(tcp.file())
-    expected = [hello("n1"), hello("n2"), answer("n2", 0), answer("n2", 1), *BEATS[:3]]
+    expected = [hello("n1"), hello("n2"), BEATS[0], answer("n2", 0), BEATS[1], answer("n2", 1), BEATS[2]]
     assert frames(found) == expected
     [gap] = bad_regions(found)
     assert (gap.offset, gap.got) == (len(hello("n1")), "a gap of 1,000 bytes in the capture")

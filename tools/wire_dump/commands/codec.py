@@ -101,10 +101,16 @@ def _objects(text: str) -> Iterator[tuple[str, Any]]:
 
 
 def _parsed(text: str, where: str) -> Any:
+    # An array is recognized by its first character, because it often continues on further lines.
+    if text.lstrip().startswith("["):
+        raise JsonError(
+            f"{where}expected an object with type, name and payload; got a JSON array. "
+            "Pass one object per line, as in `jq -c '.[]' FILE | wire-dump encode -`"
+        )
     try:
-        return json.loads(text)
+        return json.loads(text.rstrip())
     except json.JSONDecodeError as error:
-        line = text.splitlines()[error.lineno - 1] if text.strip() else ""
+        line = text.split("\n")[error.lineno - 1].rstrip()
         start = max(0, error.colno - 40)
         shown = f"{line[start : start + 80]}\n  {' ' * (error.colno - 1 - start)}^"
         raise JsonError(f"{where}not JSON: {error.msg} (column {error.colno})\n  {shown}") from None

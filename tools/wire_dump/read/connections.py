@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from conformance.trace.pcap import LINKTYPE_RAW, SUITE_SENDS, Annotation, read_annotation
@@ -12,6 +13,7 @@ from conformance.trace.record import Closed, Marked, Opened
 from wire_dump.read.capture import Corruption, Packet, SkipCounter
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.links import SkippedPacketError
+from wire_dump.read.ordering import TimeOrder
 from wire_dump.read.packet import ACK, RST, SYN, PacketParser, Segment, address
 from wire_dump.read.pipe import TICK_SECONDS, Tick
 from wire_dump.read.reassembly import Piece, Stream
@@ -32,6 +34,8 @@ HOLD_TICKS: Final = round(0.5 / TICK_SECONDS)
 
 Half a second leaves time for a retransmission, which Linux sends after about 0.2 s on a local network.
 """
+RESET_SECONDS: Final = 1.0
+"""How long a connection that was reset may be silent before its incomplete frames are reported."""
 
 
 class _CaptureTimes:
@@ -50,6 +54,11 @@ class _CaptureTimes:
     def buffered(self) -> int:
         """The memory used beyond that of a single segment, in bytes."""
         return self.ENTRY_BYTES * max(0, len(self._segments) - 1)
+
+    @property
+    def first(self) -> float | None:
+        """The time of the first segment that is kept, if any."""
+        return self._segments[0][1] if self._segments else None
 
     def add(self, end: int, time: float) -> None:
         """Record the time of the next segment, which ends at the stream offset `end`."""
@@ -91,12 +100,14 @@ class _Direction:
         return self.stream.buffered + self.times.buffered + (self.splitter.buffered if self.splitter else 0)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Connection:
     number: int
     halves: dict[bytes, _Direction]
     """The connection's two directions, keyed by the sender's packed address and port."""
     is_closed: bool = False
+    is_reset: bool = False
+    """Whether a reset was captured. Data that was under way may still follow it."""
     buffered: int = field(default=0)
 
 
@@ -108,6 +119,9 @@ class ConnectionTracker:
         self._packets = PacketParser()
         self._resync = resync
         self._open: OrderedDict[bytes, _Connection] = OrderedDict()
+        self._resets: OrderedDict[_Connection, float] = OrderedDict()
+        """The time of the latest segment of each connection that was recently reset, oldest first."""
+        self._order = TimeOrder[tuple[_Connection, _Direction]]()
         self._count = 0
         self._buffered = 0
         self._began: int | None = None
@@ -120,21 +134,24 @@ class ConnectionTracker:
         return self._began
 
     def events(self, packets: Iterable[Packet | Corruption | Tick]) -> Iterator[Event | Tick]:
-        """Yield the events in a sequence of packets, with times in seconds since the first packet.
+        """Yield the events in a sequence of packets by time, which is in seconds since the first packet.
 
         Each tick is passed on, after the events that it has released.
         """
         time = 0.0
+        latest = 0.0
+        latest_at_ticks = deque([-inf] * HOLD_TICKS, maxlen=HOLD_TICKS)
         unread = self._unread
-        find = self._packets.segment
         count = unread.packets = 0
         for packet in packets:
             if isinstance(packet, Tick):
-                yield from self._release_overdue(time)
+                latest_at_ticks.append(latest)
+                yield from self._in_order(self._release_overdue(time), time, until=latest_at_ticks[0])
                 yield packet
                 continue
             if isinstance(packet, Corruption):
-                yield BadBytes(time, 0, None, None, *packet, next="the rest of the file is not read")
+                report = BadBytes(time, 0, None, None, *packet, next="the rest of the file is not read")
+                yield from self._in_order([report], time)
                 continue  # other files may follow
             if self._began is None:
                 self._began = packet.nanoseconds
@@ -143,26 +160,68 @@ class ConnectionTracker:
             time = self._seconds(packet.nanoseconds)
             if time < previous_time:
                 self.is_ordered = False
-            if packet.exceeds_snap_length:
-                unread.truncated_packets += 1
-                unread.snap_length = len(packet.data)
-            if packet.link == LINKTYPE_RAW and (annotation := read_annotation(packet.data)):
-                yield from self._annotation(annotation, time)
-                continue
-            try:
-                segment = find(packet.link, packet.data, packet.size)
-            except SkippedPacketError as why:
-                unread.add(f"packets {why}")
-                continue
-            if segment is not None:
-                yield from self._segment(segment, packet.nanoseconds, time)
+            latest = max(latest, time)
+            yield from self._in_order(self._packet(packet, time), time)
         unread.packets = count
-        for connection in list(self._open.values()):
-            yield from self._finish(connection, time)
+        remaining = (event for each in list(self._open.values()) for event in self._finish(each, time))
+        yield from self._in_order(remaining, time, until=inf)
         self._open.clear()
         fragments = self._packets.fragments
         if lost := fragments.lost + fragments.waiting:
             unread.add("IP fragments of incomplete packets", lost)
+
+    def _in_order(self, events: Iterable[Event], time: float, *, until: float = -inf) -> Iterator[Event]:
+        """Queue new events, and yield those that no stream can precede any more.
+
+        Stop waiting for the streams that have held data since `until`, or for so long that the queue is full.
+        """
+        order = self._order
+        for event in events:
+            order.add(event)
+        yield from order.release()
+        while (holder := order.overdue(until)) is not None:
+            connection, half = holder
+            # A quiet connection may need seconds for a full chain of headers. Gaps stay open, because late
+            # frames are better than lost ones.
+            if half.splitter:
+                for event in self._to_events(connection, half, half.splitter.flush(half.stream.next), time):
+                    order.add(event)
+            order.hold(holder, None)
+            yield from order.release()
+
+    def _update_hold(self, connection: _Connection, half: _Direction) -> None:
+        """Keep back the events that are later than a frame which this direction may yet yield."""
+        since = half.times.first if half.splitter and half.splitter.is_searching else None
+        if since is None and (nanoseconds := half.stream.waiting_since) is not None:
+            since = self._seconds(nanoseconds)
+        self._order.hold((connection, half), None if half.closed else since)
+
+    def _packet(self, packet: Packet, time: float) -> Iterator[Event]:
+        if self._resets:
+            yield from self._finish_silent_resets(time)
+        if packet.exceeds_snap_length:
+            self._unread.truncated_packets += 1
+            self._unread.snap_length = len(packet.data)
+        if packet.link == LINKTYPE_RAW and (annotation := read_annotation(packet.data)):
+            yield from self._annotation(annotation, time)
+            return
+        try:
+            segment = self._packets.segment(packet.link, packet.data, packet.size)
+        except SkippedPacketError as why:
+            self._unread.add(f"packets {why}")
+            return
+        if segment is not None:
+            yield from self._segment(segment, packet.nanoseconds, time)
+
+    def _finish_silent_resets(self, time: float) -> Iterator[Event]:
+        """Yield the events for the data that connections still buffer `RESET_SECONDS` after a reset."""
+        while self._resets:
+            connection, last = next(iter(self._resets.items()))
+            if time - last < RESET_SECONDS:
+                return
+            del self._resets[connection]
+            if connection.buffered:
+                yield from self._finish(connection, time)
 
     def _release_overdue(self, time: float) -> Iterator[Event]:
         """Handle a tick by yielding the events in data that has been held for `HOLD_TICKS`."""
@@ -177,6 +236,7 @@ class ConnectionTracker:
                 yield from self._pieces(connection, half, half.stream.flush(overdue), time)
                 if half.splitter:
                     yield from self._to_events(connection, half, half.splitter.flush(overdue), time)
+                self._update_hold(connection, half)
 
     def _seconds(self, nanoseconds: int) -> float:
         """Convert a packet's timestamp to seconds since the first packet."""
@@ -199,7 +259,7 @@ class ConnectionTracker:
         flags = segment.flags
         key = source + target if source < target else target + source
         connection = self._open.get(key)
-        if connection is not None and (flags & SYN or connection.is_closed):
+        if connection is not None and (flags & SYN or connection.is_closed or connection.is_reset):
             if self._is_new_connection(connection, segment):
                 yield from self._finish(connection, time)
                 connection = None
@@ -230,15 +290,21 @@ class ConnectionTracker:
             if not half.stream.is_reset_by(segment):
                 self._unread.add("TCP resets of another connection")
                 return
-            yield from self._finish(connection, time)
-            yield Closed(time, connection.number, half.source, "reset")
+            if not connection.is_reset:
+                connection.is_reset = True
+                yield Closed(time, connection.number, half.source, "reset")
         elif half.stream.ended and not half.closed:
             half.closed = True
             if half.splitter:
                 yield from self._to_events(connection, half, half.splitter.finish(), time)
-            yield Closed(time, connection.number, half.source, "fin")
+            self._update_hold(connection, half)
+            if not connection.is_reset:
+                yield Closed(time, connection.number, half.source, "fin")
             if all(each.closed for each in connection.halves.values()):
                 yield from self._finish(connection, time)
+        if connection.is_reset and not connection.is_closed:
+            self._resets[connection] = time
+            self._resets.move_to_end(connection)
 
     def _is_new_connection(self, connection: _Connection, segment: Segment) -> bool:
         """Return whether the segment starts a new connection that reuses the same addresses and ports."""
@@ -249,7 +315,7 @@ class ConnectionTracker:
         is_dial = segment.flags & (SYN | ACK) == SYN
         if half.stream.is_expected(segment):
             return False  # a late copy, as in the merged captures of two hosts
-        if connection.is_closed:
+        if connection.is_closed or connection.is_reset:
             return is_dial or bool(segment.data)
         # The listener sends no data before the SYN.
         return is_dial and not half.stream.begun and other.stream.next > 0
@@ -281,10 +347,12 @@ class ConnectionTracker:
         for piece in pieces:
             if half.splitter is None:
                 half.splitter = FrameSplitter(trusted=False, whole=half.stream.whole, resync=self._resync)
+            captured = self._seconds(half.stream.captured)
             if isinstance(piece, bytes):
-                half.times.add(half.stream.next, self._seconds(half.stream.captured))
-            yield from self._to_events(connection, half, half.splitter.feed(piece), time)
+                half.times.add(half.stream.next, captured)
+            yield from self._to_events(connection, half, half.splitter.feed(piece), captured)
             half.times.discard_before(half.splitter.received - half.splitter.buffered)
+        self._update_hold(connection, half)
         self.is_ordered &= half.stream.is_ordered
         buffered = sum(each.buffered for each in connection.halves.values())
         self._buffered += buffered - connection.buffered
@@ -301,12 +369,14 @@ class ConnectionTracker:
                 why = f"{BUFFERED_BYTES_MAX:,} bytes are in memory; the rest of this direction is not read"
                 yield from self._to_events(largest, half, half.splitter.abandon(why), time)
                 half.times = _CaptureTimes()
+                self._update_hold(largest, half)
 
     def _finish(self, connection: _Connection, time: float) -> Iterator[Event]:
         """Mark a connection as closed, and yield the events for any data that it still buffers."""
         if connection.is_closed:
             return
         connection.is_closed = True
+        self._resets.pop(connection, None)
         for half in connection.halves.values():
             if not half.closed:
                 half.closed = True
@@ -347,4 +417,8 @@ class ConnectionTracker:
                     detail=half.detail,
                 )
             else:
-                yield BadBytes(time, connection.number, half.source, half.target, *item)
+                # The note on skipped bytes precedes the frames that a search has found. With the time at
+                # which the search ended, it would delay them behind later frames of other streams.
+                first = None if item.serious else half.times.first
+                when = max(time if first is None else first, self._order.released_until)
+                yield BadBytes(when, connection.number, half.source, half.target, *item)

@@ -7,16 +7,15 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-LINE_BYTES_MAX: Final = 1 << 20
-
-_COLUMN: Final = r"(?:[0-9A-Fa-f]{2})+"
-_NUMBERED: Final = re.compile(rf"\s*[0-9A-Fa-f]{{4,16}}(?::|\s*\|)\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*)?.*")
+# The repeats are possessive. Otherwise a long line would take about a hundred times its size in memory.
+_COLUMN: Final = r"(?:[0-9A-Fa-f]{2})++"
+_NUMBERED: Final = re.compile(rf"\s*[0-9A-Fa-f]{{4,16}}(?::|\s*\|)\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*+)?.*")
 """A line from xxd (`00000000: 0c00 026e  ...n`) or from wire-dump (`0000 | 0c 00 02 6e | ...n`)."""
 _CANONICAL: Final = re.compile(
     r"[0-9A-Fa-f]{6,16} {1,2}(?P<hex>[0-9A-Fa-f]{2}(?: {1,2}[0-9A-Fa-f]{2})*)\s*[|>].*"
 )
 """A line from hexdump -C (`00000000  0c 00 02 6e  |...n|`) or from od, which uses `>` instead of `|`."""
-_EXPLAINED: Final = re.compile(rf"\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*)(?: {{2,}}.*)?")
+_EXPLAINED: Final = re.compile(rf"\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*+)(?: {{2,}}.*)?")
 """A line of plain hex, optionally annotated as in the specification (`0c 00 02   type 12`)."""
 _OFFSET_ALONE: Final = re.compile(r"[0-9A-Fa-f]{6,16}\s*")
 _TCPDUMP: Final = re.compile(r"\s*0x[0-9a-f]{4}:")
@@ -76,5 +75,5 @@ def _strip_punctuation(text: str) -> str:
 
 
 def _first_wrong(text: str) -> int:
-    match = re.match(rf"\s*(?:{_COLUMN}[ ,:]?)*", text)
+    match = re.match(rf"\s*(?:{_COLUMN}[ ,:]?)*+", text)
     return min(match.end() if match else 0, max(0, len(text) - 1))

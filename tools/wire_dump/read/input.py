@@ -6,6 +6,7 @@ import bz2
 import gzip
 import io
 import lzma
+import sys
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol, cast
@@ -80,16 +81,17 @@ class Input:
         self._fill(size)
         return self._buffer[self._at : self._at + size]
 
-    def line(self, limit: int) -> bytes:
+    def line(self, limit: int = sys.maxsize) -> bytes:
         """Read up to and including the next newline, but at most `limit` bytes."""
-        while True:
-            found = self._buffer.find(b"\n", self._at, self._at + limit)
+        parts: list[bytes] = []
+        while limit and self.peek(1):
+            size = min(len(self._buffer) - self._at, limit)
+            found = self._buffer.find(b"\n", self._at, self._at + size)
+            parts.append(self.read(size if found < 0 else found + 1 - self._at))
             if found >= 0:
-                return self.read(found + 1 - self._at)
-            buffered = len(self._buffer) - self._at
-            if buffered >= limit or self._ended:
-                return self.read(min(buffered, limit))
-            self._fill(min(limit, buffered + 1))
+                break
+            limit -= size
+        return b"".join(parts)
 
     def skip(self, size: int) -> int:
         """Discard up to `size` bytes without buffering them all, and return the number discarded."""

@@ -1,4 +1,4 @@
-"""Replaces network addresses with node ids, learned from `--names`, handshakes and frame headers."""
+"""Replaces network addresses with node ids, learned from `--names`, handshakes and frames."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from conformance._protocol import FRAME_NAMES, PEER_LIST
+from conformance._protocol import APPEND_ENTRIES_REQ, ASK_REQ, FRAME_NAMES, PEER_LIST
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
@@ -16,12 +16,18 @@ from wire_dump.read.pipe import Tick
 
 KNOWN_MAX: Final = 8192
 """The maximum number of addresses to remember. Beyond it, the oldest is forgotten."""
-LOOK_AHEAD_EVENTS: Final = 64
+LOOK_AHEAD_EVENTS: Final = 4096
 LOOK_AHEAD_BYTES: Final = 1 << 20
-"""The maximum total size of the frames buffered while waiting for a handshake to identify their receiver."""
+"""The maximum total size of the frames buffered while waiting for a frame that identifies a node."""
 CLIENT_SUFFIX: Final = "/light"
 """The suffix that distinguishes a client from a member with the same node id (CLIENT-3)."""
+FOLLOWERS_MAX: Final = 64
+"""The maximum number of followers, and of forwarding connections, that are compared to identify a member."""
+_LOOPBACK: Final = ("127.", "[::1]")
 _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]{1,64}")
+
+type _End = tuple[int, str]
+"""One end of a connection: the connection's number and the address."""
 
 
 def parse_names(text: str) -> dict[str, str]:
@@ -42,6 +48,12 @@ class NodeNames:
         self._given = dict(given or {})
         self._known: OrderedDict[tuple[int, str], str] = OrderedDict()
         self._listeners: dict[int, str] = {}
+        self._followers: dict[_End, str] = {}
+        """The leader that sends AppendEntries requests to each end."""
+        self._forwarders: dict[_End, str] = {}
+        """The address to which each end forwards commands, if the input lacks that end's handshake."""
+        self._introduced: OrderedDict[_End, None] = OrderedDict()
+        """The ends whose handshakes are in the input."""
 
     def learn(self, event: Event) -> None:
         """Record any addresses and node ids that the event reveals."""
@@ -52,6 +64,11 @@ class NodeNames:
                     del self._listeners[next(iter(self._listeners))]
             case FrameEvent() if event.source is not None and FRAME_NAMES.get(event.frame.type) == "node":
                 self._learn_from(event, event.source)
+                if event.frame.type == APPEND_ENTRIES_REQ and event.target is not None:
+                    leader = event.frame.name.decode(errors="replace")
+                    _remember(self._followers, (event.connection, event.target), leader)
+            case FrameEvent() if event.frame.type == ASK_REQ and event.frame.name == b"$log":
+                self._learn_from_log_request(event)
             case _:
                 pass
 
@@ -63,6 +80,42 @@ class NodeNames:
                 return given
         return self._known.get((connection, address)) or self._known.get((0, address))
 
+    def deduce(self, connection: int, address: str) -> str | None:
+        """Return the only follower that can be forwarding commands from `address`, or None.
+
+        A forwarded command does not name its sender, and the handshake usually predates the capture. But only
+        a follower forwards commands, from its own host, and it uses one connection for them (COMMIT-12).
+        """
+        target = self._forwarders.get((connection, address))
+        leader = None if target is None else self.name(connection, target)
+        if leader is None:
+            return None
+        followers = [end for end, its_leader in self._followers.items() if its_leader == leader]
+        # All loopback addresses are one host, on which a node need not dial from the address that it binds.
+        if not address.startswith(_LOOPBACK):
+            host = address.rpartition(":")[0]
+            followers = [end for end in followers if end[1].rpartition(":")[0] == host]
+        candidates = {self.name(*end) for end in followers}  # None stands for a follower without a name
+        for end, its_target in self._forwarders.items():
+            if self.name(end[0], its_target) == leader and (taken := self.name(*end)):
+                candidates.discard(taken)
+        return candidates.pop() if len(candidates) == 1 else None
+
+    def _learn_from_log_request(self, event: FrameEvent) -> None:
+        if event.source is None or event.target is None or isinstance(event.decoded, PayloadError):
+            return
+        end = (event.connection, event.source)
+        if end in self._introduced:
+            return
+        match event.decoded["message"]:
+            case {"op": "read", "reader": [str(node), *_]} if node.isascii():  # READ-5
+                if _NODE_ID.fullmatch(node.encode()):
+                    self._keep(*end, node)
+            case {"op": "append"}:
+                _remember(self._forwarders, end, event.target)
+            case _:
+                pass
+
     def _learn_from(self, event: FrameEvent, address: str) -> None:
         known = self._known.get((event.connection, address), "")
         if known.endswith(CLIENT_SUFFIX) or not _NODE_ID.fullmatch(event.frame.name):
@@ -72,6 +125,10 @@ class NodeNames:
         fields: Mapping[str, Any] = (
             {} if message is None or isinstance(message, PayloadError) else message.fields
         )
+        if "lane" in fields:
+            self._introduced[event.connection, address] = None
+            if len(self._introduced) > KNOWN_MAX:
+                self._introduced.popitem(last=False)
         if (
             fields.get("light")
             and fields.get("member") is False
@@ -93,6 +150,13 @@ class NodeNames:
         self._known.move_to_end((connection, address))
         if len(self._known) > KNOWN_MAX:
             self._known.popitem(last=False)
+
+
+def _remember(table: dict[_End, str], end: _End, value: str) -> None:
+    table.pop(end, None)
+    table[end] = value
+    if len(table) > FOLLOWERS_MAX:
+        del table[next(iter(table))]
 
 
 def named(events: Iterable[Event | Tick], names: NodeNames) -> Iterator[Event]:
@@ -157,7 +221,9 @@ def _is_known(event: Event, names: NodeNames) -> bool:
 
 def _with_names(event: Event, names: NodeNames) -> Event:
     def name(connection: int, address: str | None) -> str | None:
-        return None if address is None else names.name(connection, address) or address
+        if address is None:
+            return None
+        return names.name(connection, address) or names.deduce(connection, address) or address
 
     match event:
         case FrameEvent() | BadBytes():

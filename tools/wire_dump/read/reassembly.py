@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from wire_dump.read.packet import FIN, RST, SYN, Segment
+from wire_dump.read.packet import FIN, SYN, Segment
 
 WAITING_BYTES_MAX: Final = 1 << 20
 WAITING_SEGMENTS_MAX: Final = 1024
@@ -58,7 +58,10 @@ class Stream:
     def __init__(self) -> None:
         self.next = 0
         self.captured = 0
-        """The time at which the most recently yielded data was captured, in nanoseconds."""
+        """The time at which the most recently yielded piece was captured, in nanoseconds.
+
+        A gap has the time of the segment that revealed it.
+        """
         self.is_ordered = True
         """Whether the segments so far were captured in the order in which they were sent.
 
@@ -95,6 +98,11 @@ class Stream:
     def buffered(self) -> int:
         """The number of out-of-order bytes that are buffered."""
         return self._waiting_bytes
+
+    @property
+    def waiting_since(self) -> int | None:
+        """When segments began to wait for missing bytes, in nanoseconds, or None if none is waiting."""
+        return self._waiting_since if self._waiting else None
 
     @property
     def received(self) -> int:
@@ -147,8 +155,10 @@ class Stream:
             if self._base is None:
                 self.whole = True
         if self._base is None:
-            if not segment.data and not segment.missing and not segment.flags & (SYN | FIN | RST):
-                return  # a bare ACK may be a keep-alive, whose sequence number is one too low
+            if not segment.data and not segment.missing and not segment.flags & (SYN | FIN):
+                # A bare ACK may be a keep-alive, whose sequence number is one too low. A reset may have
+                # overtaken data, which would then seem to precede the stream.
+                return
             self._base = sequence & 0xFFFFFFFF
         start = self._offset(sequence)
         end = start + len(segment.data) + segment.missing
@@ -254,8 +264,8 @@ class Stream:
 
     def _pieces(self, part: _Waiting) -> Iterator[Piece]:
         """Yield the data of the next segment in the stream, and a gap if the capture truncated it."""
+        self.captured = part.nanoseconds
         if part.data:
-            self.captured = part.nanoseconds
             self.next += len(part.data)
             yield part.data
         if part.missing:
@@ -265,6 +275,7 @@ class Stream:
         """Stop waiting for the first run of missing bytes: yield a gap, then the buffered data that
         follows it.
         """
+        self.captured = self._waiting[0].nanoseconds
         yield self._gap(self._waiting[0].start - self.next)
         yield from self._drain(self._waiting_since)
 

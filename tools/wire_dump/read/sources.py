@@ -19,7 +19,6 @@ from wire_dump.errors import SourceError, UsageError
 from wire_dump.read.capture import MAGICS, Corruption, Packet, SkipCounter, read_pcap
 from wire_dump.read.connections import ConnectionTracker
 from wire_dump.read.events import BadBytes, Event, FrameEvent
-from wire_dump.read.hex_text import LINE_BYTES_MAX as HEX_LINE_BYTES_MAX
 from wire_dump.read.hex_text import NotHex, numbered_lines, read_hex
 from wire_dump.read.input import PEEK_BYTES, Input, compression_of, decompress
 from wire_dump.read.merge import Packets, merge_captures
@@ -266,7 +265,7 @@ def _from_guessed(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
 def _from_hex(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
     del clock
     has_tshark_title = TSHARK_TITLE in data.peek(PEEK_BYTES)
-    lines = numbered_lines(iter(lambda: data.line(HEX_LINE_BYTES_MAX), b""))
+    lines = numbered_lines(iter(data.line, b""))
     first = next(lines, None)
     if first is not None:
         _, text = first
