@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from conformance._protocol import PROTOCOL_VERSION
-from conformance.wire.batch import Batch, is_batch
+from conformance.wire.batch import Batch, Command, is_batch
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.examine import configuration
 from conformance.wire.extension import Dataclass, EnumMember, NamedMember, Ref, Shared
@@ -25,10 +25,12 @@ from conformance.wire.value import value_in
 
 __all__ = [
     "Line",
+    "command_text",
     "details",
     "encoded_text",
     "escaped",
     "expanded_values",
+    "forwarded_commands",
     "hexdump",
     "id_text",
     "job_text",
@@ -225,7 +227,30 @@ def _lookup(message: Message) -> Iterable[str]:
 def _ask(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     yield f"timeout={message['timeout_ms']}ms" if "timeout_ms" in message.fields else ""
-    yield value_text(message["message"])
+    request = message["message"]
+    if commands := forwarded_commands(message):
+        yield f"append term={value_text(request.get('term'))} serial={value_text(request.get('serial'))}"
+        yield _listed(map(command_text, commands), len(commands))
+    else:
+        yield value_text(request)
+
+
+def forwarded_commands(message: Message) -> list[bytes]:
+    """Return the encoded commands that a message forwards to the leader (COMMIT-12), if it is well-formed."""
+    match message.kind, message.name, message.get("message"):
+        case "ASK_REQ", "$log", {"op": "append", "commands": [*pairs]}:
+            commands = [pair[0] for pair in pairs if is_list(pair) and pair and isinstance(pair[0], bytes)]
+            return commands if len(commands) == len(pairs) else []
+        case _:
+            return []
+
+
+def command_text(data: bytes) -> str:
+    """Format a command of the application in any of its forms (REQUEST-1), such as ``command 'a'``."""
+    command = Command.split(data)
+    kind = "strict command" if command.is_strict else "command"
+    origin = "" if command.old_index is None else f", recovered from index {command.old_index}"
+    return f"{kind} {encoded_text(command.value)}{origin}"
 
 
 def _requests(message: Message) -> Iterable[str]:
@@ -433,6 +458,8 @@ def _append(message: Message) -> Iterable[str]:
     else:
         yield "heartbeat"
     yield f"commit={message['leader_commit']} seq={message['seq']}"
+    commands = [entry.data for entry in entries if entry.kind == "command" and not is_batch(entry.data)]
+    yield _listed(map(command_text, commands), len(commands))
 
 
 def _configurations(entries: Sequence[Entry], first: int) -> Iterable[str]:

@@ -7,8 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from conformance.wire.batch import FORMAT_KEY, STAMP_BYTES, TIME_BYTES, Batch, Command, is_batch
+from conformance.wire.batch import FORMAT_KEY, STAMP_BYTES, TIME_BYTES, Batch, is_batch
 from conformance.wire.describe import (
+    command_text,
     encoded_text,
     escaped,
     id_text,
@@ -39,7 +40,7 @@ def batch_lines(message: Message) -> Iterator[str]:
         if entry.kind != "command":
             continue
         if not is_batch(entry.data):
-            yield f"entry {index}: {_command(Command.split(entry.data))}"
+            yield f"entry {index}: {command_text(entry.data)}"
             continue
         try:
             batch = Batch.decode(entry.data)
@@ -55,12 +56,6 @@ def batch_lines(message: Message) -> Iterator[str]:
             except _MALFORMED:
                 lines = [f"key {value_text(key)} = {value_text(value)}"]
             yield from (f"  {line}" for line in lines)
-
-
-def _command(command: Command) -> str:
-    kind = "strict command" if command.is_strict else "command"
-    origin = "" if command.old_index is None else f", recovered from index {command.old_index}"
-    return f"{kind} {encoded_text(command.value)}{origin}"
 
 
 def _write(key: bytes, value: bytes | None) -> Iterator[str]:

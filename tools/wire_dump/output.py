@@ -11,7 +11,7 @@ from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
 from wire_dump.json_frames import frame_object, readable_object
 from wire_dump.read.events import BadBytes, Event, FrameEvent
-from wire_dump.read.requests import decode_items
+from wire_dump.read.requests import decode_commands, decode_items
 from wire_dump.read.traces import Clock
 from wire_dump.select.fields import METADATA_FIELDS, PAYLOAD_FIELDS, is_known, shown
 from wire_dump.terminal import printable
@@ -73,6 +73,8 @@ def _object(event: Event) -> dict[str, Any] | None:
             items = decode_items(message)
             if items:
                 head[message.kind.lower()] = readable_object(items)
+            if commands := decode_commands(message):
+                head["commands"] = readable_object(commands)
             return head | frame
         case BadBytes():
             wrong: dict[str, Any] = {"offset": event.offset, "expected": event.expected, "got": event.got}

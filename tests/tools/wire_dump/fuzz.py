@@ -28,12 +28,13 @@ from conformance.trace.timeline_rows import Arrow
 from conformance.wire.message import check as problems_of
 from tests.tools.wire_dump.damage import damaged_input, mutate
 from tests.tools.wire_dump.valid_frames import some_frames
+from wire_dump.calls import pairing
 from wire_dump.commands import stats
 from wire_dump.commands.stats import Totals
 from wire_dump.errors import FilterError, UsageError
 from wire_dump.json_frames import frame_object, frame_of
 from wire_dump.output import writer
-from wire_dump.read import connections, fragments, naming, reassembly, stream, traces
+from wire_dump.read import connections, fragments, naming, ordering, reassembly, stream, traces
 from wire_dump.read.events import Event, FrameEvent, records
 from wire_dump.read.input import Input
 from wire_dump.read.naming import parse_names
@@ -98,7 +99,8 @@ _LOW: Final = (
     (stream, "SEARCHED_BYTES_MAX", 100),
     (naming, "KNOWN_MAX", 1),
     (traces, "CONNECTIONS_MAX", 1),
-    (stats, "IN_FLIGHT_MAX", 1),
+    (pairing, "IN_FLIGHT_MAX", 1),
+    (ordering, "QUEUED_MAX", 1),
     (stats, "PAIRS_MAX", 1),
     (attribution, "CONNECTIONS_MAX", 1),
     (naming, "LOOK_AHEAD_EVENTS", 1),
@@ -121,6 +123,7 @@ def _read_further(rng: random.Random, events: list[Event]) -> None:
     for event in events:
         wanted(event)
         totals.add(event)
+    totals.finish()
     list(totals.lines())
     json.dumps(totals.as_object())
     for record in records(events):

@@ -3,35 +3,24 @@
 from __future__ import annotations
 
 import argparse
-from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from math import inf, log
+from math import log
 from typing import Any, Final
 
-from conformance import _protocol as p
 from conformance.console import json_text
 from conformance.trace.record import Closed, Opened
 from conformance.wire.problem import PayloadError
+from wire_dump.calls.pairing import Call, CallTracker
 from wire_dump.commands.show import status_of
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.select.selection import opened
 from wire_dump.terminal import print_lines
 
-IN_FLIGHT_MAX: Final = 65_536
-"""The maximum number of in-flight requests to track. Beyond it, the oldest is counted as unanswered."""
 PAIRS_MAX: Final = 1024
 _PRECISION: Final = log(1.02)
 """The logarithm of the ratio between adjacent latency buckets, which makes percentiles accurate to 2 %."""
 _TIME_MIN: Final = 1e-6
-_EXCHANGE_NAMES: Final = {
-    response: "PING" if request == p.PING else f"{p.TYPE_NAMES[request]} → {p.TYPE_NAMES[response]}"
-    for request, response in p.REPLIES.items()
-}
-"""The name of each row in the table of latencies, by the frame type of the response."""
-
-type _Exchange = tuple[int, str | None, int, object]
-"""A request and its response: the connection, the requester, the response's frame type, and the id."""
 
 
 def stats(parsed: argparse.Namespace) -> int:
@@ -40,6 +29,7 @@ def stats(parsed: argparse.Namespace) -> int:
         totals = Totals()
         for event in source.events:
             totals.add(event)
+        totals.finish()
         if parsed.output == "json":
             print(json_text(totals.as_object()))
         else:
@@ -99,9 +89,7 @@ class Totals:
         self.connections = self.resets = self.bad_regions = self.malformed = self.unanswered = 0
         self.first: float | None = None
         self.last = 0.0
-        self._in_flight: OrderedDict[_Exchange, float] = OrderedDict()
-        self._early_responses: OrderedDict[_Exchange, float] = OrderedDict()
-        """The times of responses whose requests may yet be read, because they wait behind a gap."""
+        self._calls = CallTracker()
 
     def add(self, event: Event) -> None:
         """Update the statistics with one event."""
@@ -118,53 +106,26 @@ class Totals:
                 self.bad_regions += event.serious
             case _:
                 pass
+        for call in self._calls.add(event):
+            self._call(call)
+
+    def finish(self) -> None:
+        """Count the calls that are unfinished at the end of the input."""
+        for call in self._calls.finish():
+            self._call(call)
 
     def _frame(self, event: FrameEvent) -> None:
         self.types.setdefault(event.frame.kind, Sizes()).add(event.size)
         pair = (event.source or "?", event.target or "?")
         if pair in self.pairs or len(self.pairs) < PAIRS_MAX:
             self.pairs.setdefault(pair, Sizes()).add(event.size)
-        if isinstance(message := event.decoded, PayloadError):
-            self.malformed += 1
-            return
-        key = message.get("seq", message.get("id"))
-        if key is None:
-            return
-        kind = event.frame.type
-        if kind in p.REPLIES and not message.get("pong"):
-            self._request((event.connection, event.source, p.REPLIES[kind], key), event.time)
-        elif kind in _EXCHANGE_NAMES:
-            self._response((event.connection, event.target, kind, key), event.time)
+        self.malformed += isinstance(event.decoded, PayloadError)
 
-    def _request(self, exchange: _Exchange, time: float) -> None:
-        _, _, response_type, _ = exchange
-        if response_type == p.PING:
-            # Keep-alive pings share one id, so a pong that was read earlier may belong to any later ping.
-            # It shows that this ping was answered, but not how soon.
-            if self._early_responses.get(exchange, -inf) >= time:
-                return
-        elif (answered_at := self._early_responses.pop(exchange, None)) is not None:
-            self._add_latency(exchange, answered_at - time)
-            return
-        self._in_flight[exchange] = time
-        if len(self._in_flight) > IN_FLIGHT_MAX:
-            self._in_flight.popitem(last=False)
-            self.unanswered += 1
-
-    def _response(self, exchange: _Exchange, time: float) -> None:
-        sent_at = self._in_flight.pop(exchange, None)
-        if sent_at is not None:
-            self._add_latency(exchange, time - sent_at)
-            return
-        self._early_responses[exchange] = time
-        if len(self._early_responses) > IN_FLIGHT_MAX:
-            self._early_responses.popitem(last=False)
-
-    def _add_latency(self, exchange: _Exchange, seconds: float) -> None:
-        if seconds < 0:
-            return  # the request's time is that of a retransmission, or of another host's clock
-        _, _, response_type, _ = exchange
-        self.latencies.setdefault(_EXCHANGE_NAMES[response_type], Latencies()).add(seconds)
+    def _call(self, call: Call) -> None:
+        if not call.is_answered:
+            self.unanswered += not call.request.is_long_poll
+        elif call.seconds >= 0:
+            self.latencies.setdefault(call.request.group, Latencies()).add(call.seconds)
 
     @property
     def seconds(self) -> float:
@@ -193,10 +154,9 @@ class Totals:
         yield f"{'from → to':<32}{'frames':>11}{'bytes':>15}"
         for (source, target), sizes in sorted(self.pairs.items()):
             yield f"{f'{source} → {target}':<32}{sizes.count:>11,}{sizes.bytes:>15,}"
-        unanswered = self.unanswered + len(self._in_flight)
         yield ""
         yield (
-            f"unanswered {unanswered:,}, malformed {self.malformed:,}, resets {self.resets:,}, "
+            f"unanswered {self.unanswered:,}, malformed {self.malformed:,}, resets {self.resets:,}, "
             f"unreadable regions {self.bad_regions:,}"
         )
 
@@ -208,7 +168,7 @@ class Totals:
             "resets": self.resets,
             "malformed": self.malformed,
             "troubles": self.bad_regions,
-            "unanswered": self.unanswered + len(self._in_flight),
+            "unanswered": self.unanswered,
             "types": {
                 name: {"frames": s.count, "bytes": s.bytes, "least": s.minimum, "most": s.maximum}
                 for name, s in sorted(self.types.items())

@@ -1,9 +1,11 @@
-"""Decodes the items of REQUESTS and RESPONSES frames into named fields (SESSION-8)."""
+"""Decodes what frames carry as bytes: the items of REQUESTS and RESPONSES (SESSION-8), and log commands."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from conformance.wire.batch import Command, is_batch
+from conformance.wire.describe import forwarded_commands
 from conformance.wire.extension import Collection
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError, read
@@ -41,6 +43,13 @@ def decode_items(message: Message) -> list[Item]:
         case _:
             return []
     return [item for item in decoded if item is not None]
+
+
+def decode_commands(message: Message) -> list[Any]:
+    """Return the values of the application's commands that a frame replicates or forwards (REQUEST-1)."""
+    logged = [each.data for each in message.get("entries", ()) if each.kind == "command"]
+    commands = [data for data in logged if not is_batch(data)] + forwarded_commands(message)
+    return [decode_value(Command.split(data).value) for data in commands]
 
 
 def decode_value(data: Any) -> Any:

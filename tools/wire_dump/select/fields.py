@@ -23,6 +23,7 @@ from wire_dump.read.requests import (
     QUEUE_PREFIX,
     REQUEST_FIELDS,
     collection_items,
+    decode_commands,
     decode_fields,
     decode_items,
 )
@@ -38,6 +39,7 @@ METADATA_FIELDS: Final = {
     "name": "the frame's name: an actor's or the sender's",
     "actor": "the addresses of the actors that it concerns",
     "job": "the classes of the jobs that it concerns",
+    "command": "the values of the log commands that it replicates or forwards",
     "heartbeat": "whether it is a heartbeat, or the successful response to one",
     "size": "the frame's total size in bytes",
     "offset": "the frame's offset in the stream of its direction",
@@ -61,6 +63,7 @@ _TOP_LEVEL: Final = (
     *(Field(name, "u64") for name in ("number", "conn", "size", "offset")),
     *(Field(name, "str") for name in ("src", "dst", "name", "actor", "job", "error", "rule")),
     Field("heartbeat", "bool"),
+    Field("command", "value"),
     Field("time", "float"),
     Field("type", "u8"),
     Field("kind", "str", choices=tuple(sorted(_KINDS))),
@@ -141,6 +144,8 @@ def frame_types(name: str) -> frozenset[int]:
     first = name.removeprefix("payload.").partition(".")[0]
     if name in ("actor", "job"):
         kinds = ["MSG", "LQ", "LR", "ASK", "ANS", "AE", "REQUESTS", "RESPONSES"]
+    elif first == "command":
+        kinds = ["ASK", "AE"]
     elif name in METADATA_FIELDS:
         return ALL_TYPES
     elif name.startswith("requests."):
@@ -163,7 +168,7 @@ def values(event: Event, name: str) -> list[Any]:
     if name == "job":
         actors = values(event, "actor")
         return [actor.removeprefix(QUEUE_PREFIX) for actor in actors if actor.startswith(QUEUE_PREFIX)]
-    if name in METADATA_FIELDS:
+    if name in METADATA_FIELDS and name != "command":
         found = _about(event, name)
         if found is not None or name not in PAYLOAD_FIELDS:
             return [] if found is None else [found]
@@ -175,7 +180,9 @@ def values(event: Event, name: str) -> list[Any]:
 def _payload_values(message: Message, name: str) -> list[Any]:
     first, *rest = name.removeprefix("payload.").split(".")
     found: list[Any]
-    if first not in message.fields:
+    if first == "command":
+        found = decode_commands(message)
+    elif first not in message.fields:
         if first not in _ALSO_IN:
             return []
         found = [item[first] for item in decode_items(message) if first in item]

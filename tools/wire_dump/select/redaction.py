@@ -2,8 +2,8 @@
 
 The option takes ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. Replies do not
 name their actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
-contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides the
-errors in replies, and the contents of REQUESTS and RESPONSES.
+contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides
+forwarded commands, the errors in replies, and the contents of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from conformance.wire.describe import forwarded_commands
 from conformance.wire.frame import Frame
 from conformance.wire.message import Message, message
 from conformance.wire.message import encode as encoded
@@ -58,6 +59,10 @@ def _without(event: FrameEvent, redactions: Sequence[tuple[str, str]]) -> Frame:
         return Frame(event.frame.type, event.frame.name, b"\xc0")  # it might contain a secret
     fields = dict(content.fields)
     match content.kind:
+        case "ASK_REQ" if commands := forwarded_commands(content):
+            fields["message"] = fields["message"] | {
+                "commands": [[bytes(len(data)), None] for data in commands]
+            }
         case "ACTOR_MSG" | "ASK_REQ":
             hide = {field for actor, field in redactions if actor in ("*", content.name)}
             fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]

@@ -76,11 +76,12 @@ class InputCounter:
 
 @contextmanager
 def opened(
-    arguments: argparse.Namespace, *, keeps_marks: bool = False
+    arguments: argparse.Namespace, *, keeps_marks: bool = False, selects: bool = True
 ) -> Generator[tuple[Source, InputCounter]]:
     """Open the input named on the command line, and apply the options that filter and redact its events.
 
-    With `keeps_marks`, the filter and the time range do not apply to a trace's `Marked` events.
+    With `keeps_marks`, the filter and the time range do not apply to a trace's `Marked` events. Without
+    `selects`, the events are labeled for the filter, but the caller must apply the options itself.
 
     On exit, close the input and report anything that was skipped on standard error.
 
@@ -110,13 +111,14 @@ def opened(
             events = ActorTracker().label_all(events)
         if needs_heartbeats(arguments.filter, output):
             events = HeartbeatTracker().label_all(events)
-        events = within(events, arguments.since, arguments.until, keeps_marks=keeps_marks)
-        if wanted is not None:
-            events = filtered(events, wanted, keeps_marks=keeps_marks)
-        if redactions:
-            events = redacted(events, redactions)
-        if arguments.count is not None:
-            events = first(events, arguments.count)
+        if selects:
+            events = within(events, arguments.since, arguments.until, keeps_marks=keeps_marks)
+            if wanted is not None:
+                events = filtered(events, wanted, keeps_marks=keeps_marks)
+            if redactions:
+                events = redacted(events, redactions)
+            if arguments.count is not None:
+                events = first(events, arguments.count)
         source.events = events
         try:
             yield source, counter

@@ -1,0 +1,194 @@
+"""Finds the requests and responses in a frame."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from typing import Any, Final, NamedTuple
+
+from conformance import _protocol as p
+from conformance.wire.batch import Command
+from conformance.wire.describe import forwarded_commands, value_text
+from conformance.wire.extension import Dataclass, EnumMember, NamedMember
+from conformance.wire.message import Message
+from conformance.wire.msgpack_writer import is_dict
+from wire_dump.read.requests import Item, decode_items, decode_value
+
+RETRIED: Final = ("not_executed", "overloaded", "uncertain", "early")
+"""The statuses after which a client sends a request to a replicated actor again (SESSION-3)."""
+_NAME_CHARACTERS_MAX: Final = 80
+
+type RequestId = tuple[int, int]
+"""The frame type of the response, and the `id` or `seq` that it repeats."""
+
+
+class Request(NamedTuple):
+    """What a request asks for."""
+
+    kind: str
+    """The kind of call: "ask", "append" or one of SESSION-8. Empty for Raft, lookups and pings."""
+    group: str
+    """The row of `stats` that counts it."""
+    actor: str = ""
+    message_type: str = ""
+    identity: Hashable = None
+    """What its retries have in common with it, or None if a retry cannot be recognized."""
+    is_numbered: bool = False
+    """Whether `identity` is a session's sequence number, which no other call has."""
+    is_long_poll: bool = False
+    """Whether it waits for a change, and is therefore meant to take long."""
+    has_own_outcome: bool = False
+    """Whether it goes to a built-in actor that reports failures in an ordinary reply."""
+    timeout: float | None = None
+
+
+class Outcome(NamedTuple):
+    """How a request ended."""
+
+    text: str
+    is_final: bool = True
+    """False if the caller may send the request again."""
+
+
+class Response(NamedTuple):
+    """What a response says, as far as that is known without its request."""
+
+    outcome: Outcome
+    own_outcomes: tuple[Outcome, ...] = ()
+    """What the reply means if it comes from a built-in actor: one outcome, or one for each command."""
+
+    def outcome_of(self, request: Request, position: int) -> Outcome:
+        """Return the outcome of one of the requests that share this response."""
+        if not (request.has_own_outcome and self.own_outcomes):
+            return self.outcome
+        return self.own_outcomes[min(position, len(self.own_outcomes) - 1)]
+
+
+_OK: Final = Outcome("ok")
+
+
+def requests_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId, list[Request]]]:
+    """Yield the requests in a frame, by the response that they expect. Forwarded commands share one."""
+    if frame_type == p.REQUESTS:
+        for item in decode_items(message):
+            yield (p.RESPONSES, item["id"]), [_replicated_request(item)]
+    elif frame_type == p.ASK_REQ:
+        yield (p.ASK_RES, message["id"]), list(map(_append, forwarded_commands(message))) or [_ask(message)]
+    elif frame_type in p.REPLIES and not message.get("pong"):
+        reply = p.REPLIES[frame_type]
+        group = "PING" if frame_type == p.PING else f"{p.TYPE_NAMES[frame_type]} → {p.TYPE_NAMES[reply]}"
+        yield (reply, message.get("seq", message.get("id"))), [Request("", group)]
+
+
+def responses_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId, Response]]:
+    """Yield the responses in a frame."""
+    if frame_type == p.RESPONSES:
+        for item in decode_items(message):
+            yield (frame_type, item["id"]), Response(_replicated_outcome(item))
+    elif frame_type == p.ASK_RES:
+        yield (frame_type, message["id"]), _answer(message)
+    elif frame_type in p.REPLIES.values() and message.get("pong", True):
+        yield (frame_type, message.get("seq", message.get("id"))), Response(_OK)
+
+
+def _replicated_request(item: Item) -> Request:
+    kind = item["kind"]
+    address = item.get("address", item.get("name"))
+    actor = address if isinstance(address, str) else ""
+    is_numbered = isinstance(item["session"], bytes) and isinstance(item.get("serial"), int)
+    is_long_poll = item.get("known") is not None or item.get("up_to_date") is True
+    if is_numbered:
+        identity = (item["session"], item["serial"])
+    else:
+        identity = None if is_long_poll else (kind, actor, value_text(item.get("message")))
+    return Request(
+        kind,
+        f"replicated {kind}" + " (long poll)" * is_long_poll,
+        actor,
+        _type_name(item["message"]) if actor and "message" in item else "",
+        identity,
+        is_numbered=is_numbered,
+        is_long_poll=is_long_poll,
+    )
+
+
+def _append(data: bytes) -> Request:
+    message_type = _type_name(decode_value(Command.split(data).value))
+    return Request("append", "forwarded append", "$log", message_type, hash(data), has_own_outcome=True)
+
+
+def _ask(message: Message) -> Request:
+    actor = message.name
+    has_own_outcome = actor == "$log"
+    match message["message"]:
+        case ["ask" | "send", str(address), _, str(name), bytes(), _] if actor == "$relay":  # SHARD-7
+            actor, message_type, has_own_outcome = address, name, True
+        case ["client ask" | "client send", _, [str(name), bytes(), _]] if "/" in actor:  # SHARD-8
+            message_type, has_own_outcome = name, True
+        case ["ask" | "send", _, inner] if "/" in actor:  # SHARD-4
+            message_type = _type_name(inner)
+        case other:
+            message_type = _type_name(other)
+    millis = message.get("timeout_ms")
+    timeout = None if millis is None else millis / 1000
+    return Request(
+        "ask", "ASK_REQ → ASK_RES", actor, message_type, has_own_outcome=has_own_outcome, timeout=timeout
+    )
+
+
+def _type_name(value: Any) -> str:
+    """Return the class of a message, or the operation that a plain list or map names."""
+    match value:
+        case Dataclass("casty:Error", {"value": [str(name), *_]}):  # VALUE-9
+            pass
+        case Dataclass(name) | EnumMember(name) | NamedMember(name):
+            pass
+        case {"op": str(name)} | [str(name), *_]:
+            pass
+        case None:
+            name = "None"
+        case _:
+            name = "dict" if is_dict(value) else type(value).__name__
+    return name[:_NAME_CHARACTERS_MAX]
+
+
+def _failure(status: str, error_type: str = "", *, is_final: bool = True) -> Outcome:
+    return Outcome(f"{status} {error_type}".rstrip()[:_NAME_CHARACTERS_MAX], is_final)
+
+
+def _replicated_outcome(item: Item) -> Outcome:
+    match item:
+        case {"status": "rejected", "error": error}:
+            return _failure("rejected", _type_name(error))
+        case {"status": "failed", "text": str(text)}:  # REPLICA-1
+            return _failure("failed", text.partition(": ")[0])
+        case _:
+            return _failure(item["status"], is_final=item["status"] not in RETRIED)
+
+
+def _answer(message: Message) -> Response:
+    if "code" in message.fields:
+        return Response(_failure(message["code"], message.get("error_type", "")))
+    match message.get("value"):
+        case {"outcomes": [*outcomes]}:
+            return Response(_OK, tuple(map(_command_outcome, outcomes)))
+        case {"code": str(code)}:  # READ-5
+            return Response(_OK, (_failure(code, is_final=code != "not_executed"),))
+        case ["rejected", str(), bytes(error)]:  # SHARD-8
+            return Response(_OK, (_failure("rejected", _type_name(decode_value(error))),))
+        case ["failed" | "error" as status, str(reason), *_]:
+            return Response(_OK, (_failure(status, reason),))
+        case _:
+            return Response(_OK)
+
+
+def _command_outcome(outcome: Any) -> Outcome:
+    """Interpret the leader's answer for one forwarded command (COMMIT-12)."""
+    match outcome:
+        case int(index) if index.bit_length() <= 64:
+            return Outcome(f"ok index={index}")
+        case None:
+            return Outcome("not_executed", is_final=False)
+        case {"code": str(code)}:
+            return _failure(code)
+        case _:
+            return Outcome("malformed")
