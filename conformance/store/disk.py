@@ -19,6 +19,7 @@ import stat
 import struct
 import threading
 import time
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -62,8 +63,8 @@ class Disk:
         self.folder = folder
         self.untracked_sync = ""
         """A description of a sync that the suite could not track, or an empty string if there was none."""
-        self.syncs = 0
-        """The number of times that a file on this disk was made durable."""
+        self.sync_times: list[float] = []
+        """The readings of the monotonic clock at which a file on this disk was made durable, in order."""
         self.delay = 0.0
         """The delay before each sync, in seconds. Setting it to 0 also releases a sync that is waiting."""
         self.sync_calls = self.delayed = 0
@@ -102,6 +103,11 @@ class Disk:
 
     def has_files(self) -> bool:
         return bool(self._files())
+
+    def may_have_synced(self, start: float, end: float) -> bool:
+        """Return whether data may have become durable between two readings of the monotonic clock."""
+        has_synced = bisect_left(self.sync_times, start) < bisect_right(self.sync_times, end)
+        return has_synced or bool(self._synchronous)  # The writes to such files are not tracked.
 
     def cut_power(self) -> None:
         """Discard all writes that were not synced. The node must already be dead."""
@@ -196,7 +202,7 @@ class Disk:
     def _make_synchronous(self, path: str) -> None:
         if (inode := self._inode(path)) is not None:
             self._synchronous.add(inode)
-            self.syncs += 1
+            self.sync_times.append(time.monotonic())
 
     def _inode(self, path: str) -> int | None:
         """Return the inode number of `path` if it is a regular file on this disk, and None otherwise."""
@@ -229,7 +235,7 @@ class Disk:
         with open(path, "rb", buffering=0) as file:
             found = os.fstat(file.fileno())
             self._copies[found.st_ino] = SyncedContent(found.st_size, tuple(_parts(file.fileno())))
-        self.syncs += 1
+        self.sync_times.append(time.monotonic())
         return found.st_ino
 
 

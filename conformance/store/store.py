@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import signal
+import time
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
@@ -422,6 +423,8 @@ class Store:
         if self._has_power_cuts and not any(node.disk.has_files() for node in self.nodes):
             got = "none, so the power cut has tested nothing"
             raise AdapterError("ADAPTER-1", "the files of the nodes in STORE_DATA", got)
+        if self._has_cut_power():
+            self._require_synced(writes)
         if verdict.result is Result.INCONCLUSIVE:
             raise Inconclusive(f"the history is {verdict.text}")
         has_cas = any(each.op == "cas" and each.outcome == "ok" for each in self.history)
@@ -430,13 +433,32 @@ class Store:
             why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
 
+    def _has_cut_power(self) -> bool:
+        return any(isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace)
+
+    def _require_synced(self, writes: Sequence[Operation]) -> None:
+        """Keep the case from passing unless the acknowledged writes were synced where the power was cut.
+
+        A store syncs each write before it acknowledges it. If we saw few such syncs, the writes have survived
+        by luck, or on a disk that we do not control.
+        """
+        origin = time.monotonic() - self.env.trace.now()
+        synced = sum(
+            any(node.disk.may_have_synced(origin + each.called, origin + each.returned) for node in self.nodes)
+            for each in writes
+            if each.returned is not None
+        )
+        self.env.require(
+            2 * synced >= len(writes),
+            f"only {synced:,} of {len(writes):,} acknowledged writes overlapped a sync in STORE_DATA, so the "
+            "power cut proves nothing; make the store keep its log there, and sync it before it acknowledges",
+        )
+
     def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
         failure = ExpectationFailed(expected, got, rules=(rule,), is_safety_violation=rule == "DICT-1")
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
-        if rule == "DICT-1" and any(
-            isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace
-        ):
-            syncs = ", ".join(f"{node.name} {node.disk.syncs:,}" for node in self.nodes)
+        if rule == "DICT-1" and self._has_cut_power():
+            syncs = ", ".join(f"{node.name} {len(node.disk.sync_times):,}" for node in self.nodes)
             self.env.notes.append(f"syncs of files in the data directories: {syncs}")
         return failure
 

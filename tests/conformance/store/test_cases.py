@@ -244,3 +244,12 @@ def test_store_adapters_stay_within_their_line_limits() -> None:
     texts = [path.read_text() for path in (ROOT / "conformance" / "adapters").glob("*.py")]
     assert len(texts) >= 3
     assert all(text.count("\n") < (120 if '"operations"' in text else 80) for text in texts)
+
+
+def test_a_configuration_file_does_not_show_that_the_data_is_in_the_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TOY_FOLDER", str(tmp_path))
+    monkeypatch.setenv("TOY_CONFIGURATION", "toy.conf")
+    outcome = run_case(load()["V-08"], settings_for("no-fsync", tmp_path))
+    assert outcome.state is State.INCONCLUSIVE and "overlapped a sync in STORE_DATA" in outcome.reason, outcome

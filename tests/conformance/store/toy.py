@@ -20,6 +20,8 @@ from typing import Any
 *FAULTS, ROLE = sys.argv[1:]
 HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("ADDRESS", "ADDRESSES", "DATA"))
 LOG = Path(os.environ.get("TOY_FOLDER", DATA), "log")
+if ROLE == "node" and "TOY_CONFIGURATION" in os.environ:
+    Path(DATA, os.environ["TOY_CONFIGURATION"]).write_text(f"log = {LOG}")
 PRIMARY = HOSTS.split(",")[0]
 values: dict[str, str] = {}
 forwarded: dict[str, str] = {}
