@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from conformance.levels import Level
 from conformance.outcome import Outcome, State
 
+UNCHECKED: Final = (State.INCOMPLETE, State.UNSUPPORTED)
+"""The results of a case that make a run inconclusive, unless the baseline lists it under `[skip]`."""
 _SKIPPED: Final = (State.SKIP, State.UNSUPPORTED)
 
 
@@ -33,14 +34,6 @@ def failing(*, strict: bool) -> set[State]:
     return {State.FAIL, State.XPASS, *([State.NONSTRICT] if strict else [])}
 
 
-def undecided(level: Level) -> set[State]:
-    """Return the results of a case that make a run inconclusive, unless the baseline lists it under `[skip]`.
-
-    The level `raft` has so few cases that it cannot spare those in which the suite cannot observe the node.
-    """
-    return {State.INCOMPLETE, *([State.UNSUPPORTED] if level is Level.RAFT else [])}
-
-
 @dataclass(slots=True)
 class Run:
     """The outcomes of all cases in one run of the suite, and whether it stopped early."""
@@ -62,7 +55,6 @@ class Run:
         selected: int,
         *,
         strict: bool,
-        level: Level = Level.STRICT,
         expected_skips: Collection[str] = (),
         forbids_skips: bool = False,
     ) -> Exit:
@@ -71,9 +63,8 @@ class Run:
         Args:
             selected: The number of outcomes expected. A missing outcome is a harness error.
             strict: Whether a broken SHOULD rule fails the run.
-            level: The level of the run.
             expected_skips: The ids of the cases that the user expects to be skipped. Any other case
-                that could not complete its checks makes the run inconclusive; see `undecided`.
+                that could not complete its checks makes the run inconclusive.
             forbids_skips: Whether a skipped or unsupported case outside `expected_skips` also makes the run
                 inconclusive.
         """
@@ -87,7 +78,7 @@ class Run:
             return Exit.FAILED
         if State.INCONCLUSIVE in states or not any(outcome.has_run for outcome in self.outcomes):
             return Exit.INCONCLUSIVE
-        if any(each.state in undecided(level) and each.case not in expected_skips for each in self.outcomes):
+        if any(each.state in UNCHECKED and each.case not in expected_skips for each in self.outcomes):
             return Exit.INCONCLUSIVE
         if forbids_skips and self.unexpected_skips(expected_skips):
             return Exit.INCONCLUSIVE

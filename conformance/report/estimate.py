@@ -33,7 +33,7 @@ class RunEstimate:
 
     def __init__(self, cases: Sequence[Case], settings: Settings, workers: int) -> None:
         self._workers = workers
-        self._typical = {case.id: _typical_seconds(case, settings) for case in cases}
+        self._typical = {case.id: typical_seconds(case, settings) for case in cases}
         self._waiting = [case.id for case in cases] * settings.repeat
         self._running: list[tuple[str, float]] = []
         """The id and start time of each running case."""
@@ -81,7 +81,7 @@ class RunEstimate:
         return max(sum(work) / self._workers, max(work, default=0.0))
 
 
-def _typical_seconds(case: Case, settings: Settings) -> float:
+def typical_seconds(case: Case, settings: Settings) -> float:
     """Return roughly how long a case takes on a typical machine."""
     if case.group == "model":
         return settings.model_seconds

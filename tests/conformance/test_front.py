@@ -67,7 +67,7 @@ def test_an_outcome_round_trips() -> None:
 @pytest.mark.parametrize(
     ("states", "strict", "status"),
     [
-        ([State.PASS, State.SKIP, State.UNSUPPORTED], False, Exit.CONFORMS),
+        ([State.PASS, State.SKIP], False, Exit.CONFORMS),
         ([State.PASS, State.XFAIL], True, Exit.CONFORMS),
         ([State.PASS, State.NONSTRICT], False, Exit.CONFORMS),
         ([State.PASS, State.NONSTRICT], True, Exit.FAILED),
@@ -92,7 +92,7 @@ def test_skipped_case_is_reported_unless_expected(state: State) -> None:
     run = Run(
         [Outcome("E-01", State.PASS, 0.1, "s"), Outcome("E-02", state, 0.1, "s", reason="it does not apply")]
     )
-    assert run.status(2, strict=True) is Exit.CONFORMS
+    assert (run.status(2, strict=True) is Exit.CONFORMS) == (state is State.SKIP)
     assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-02"}) is Exit.CONFORMS
     assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-01"}) is Exit.INCONCLUSIVE
     assert [each.case for each in run.unexpected_skips({"E-01"})] == ["E-02"]
@@ -106,11 +106,10 @@ def test_a_run_in_which_no_case_applies_explains_its_exit_status() -> None:
     assert told == "none of the selected cases applies to node; the exit status is 2 because no case ran"
 
 
-def test_a_case_that_cannot_observe_the_node_makes_the_level_raft_inconclusive() -> None:
+def test_a_case_that_cannot_observe_the_node_makes_the_run_inconclusive() -> None:
     run = Run(outcomes(State.PASS, State.SKIP, State.UNSUPPORTED))
-    assert run.status(3, strict=False, level=Level.CORE) is Exit.CONFORMS
-    assert run.status(3, strict=False, level=Level.RAFT) is Exit.INCONCLUSIVE
-    assert run.status(3, strict=False, level=Level.RAFT, expected_skips={"E-03"}) is Exit.CONFORMS
+    assert run.status(3, strict=False) is Exit.INCONCLUSIVE
+    assert run.status(3, strict=False, expected_skips={"E-03"}) is Exit.CONFORMS
 
 
 def test_verdict_says_whether_the_level_passed_in_full() -> None:

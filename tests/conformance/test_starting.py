@@ -213,3 +213,11 @@ async def test_only_a_child_that_outlives_a_graceful_exit_is_a_leftover(
         remarks = await process.end(grace_seconds=0.1 if is_leftover else 60)
         assert remarks == (["it left other processes of its group behind"] if is_leftover else [])
         assert is_leftover or leaked_processes(mark) == []
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_escape_sequences_of_a_failed_start_are_not_printed_raw(run: Run, tmp_path: Path, profile: str) -> None:
+    command = script(tmp_path / "node", "#!/bin/sh\nprintf '\\033[2Jcannot compile' >&2\nexit 1\n")
+    _, text = run([command], f"--profile={profile}")
+    assert "cannot compile" in text
+    assert "\x1b" not in text
