@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from textwrap import wrap
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from conformance.case import GROUPS
-from conformance.outcome import State, worst
+from conformance.outcome import State
+from conformance.report.files import NAMES
 from conformance.report.html import render
-from conformance.report.results import scope_name, verdict_label
+from conformance.report.results import count_cases, scope_name, states_by_case, verdict_label
 from conformance.report.text import WIDTH
 from conformance.strings import printable
 
@@ -75,9 +79,31 @@ def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -
     return printable("\n".join(lines))
 
 
-def page(runs: Sequence[Json]) -> str:
-    """Render an HTML page that compares several runs, given the contents of their `results.json`."""
-    return render("compare.html", runs=runs, names=_names(runs), verdicts=_verdicts(runs), groups=_groups(runs))
+def page(runs: Sequence[Json], reports: Sequence[str | None]) -> str:
+    """Render an HTML page that compares several runs.
+
+    Args:
+        runs: The contents of each run's `results.json`.
+        reports: The URL of each run's `report.html`, or None if it has none.
+    """
+    names = _names(runs)
+    return render(
+        "compare.html",
+        runs=runs,
+        reports=reports,
+        names=names,
+        verdicts=_verdicts(runs),
+        groups=_groups(runs),
+        count_cases=count_cases,
+    )
+
+
+def report_url(results: Path, page: Path) -> str | None:
+    """Return the URL, relative to `page`, of the report that belongs to a `results.json` or its directory."""
+    if not results.is_dir() and results.name != NAMES["results"]:
+        return None  # The report beside a renamed copy may be that of a later run.
+    report = (results if results.is_dir() else results.parent) / NAMES["report"]
+    return quote(os.fsencode(os.path.relpath(report, page.parent))) if report.exists() else None
 
 
 def _verdicts(runs: Sequence[Json]) -> dict[str, list[str]]:
@@ -91,7 +117,7 @@ def _verdicts(runs: Sequence[Json]) -> dict[str, list[str]]:
 
 
 def _groups(runs: Sequence[Json]) -> list[_Group]:
-    columns = [_column(run) for run in runs]
+    columns = [states_by_case(run) for run in runs]
     groups: list[_Group] = []
     for name, ids in _by_group(runs):
         rows = [_Row(id, _title(runs, id), [column.get(id) for column in columns]) for id in ids]
@@ -103,14 +129,6 @@ def _passed(column: Mapping[str, str], ids: Sequence[str]) -> str:
     """Count the given cases that passed in one run, as in "3 of 4". Return "" if none of them applied."""
     states = [column[id] for id in ids if column.get(id, State.SKIP) != State.SKIP]
     return f"{states.count(State.PASS)} of {len(states)}" if states else ""
-
-
-def _column(run: Json) -> dict[str, str]:
-    """Return each case's state in a run, by case id. A repeated case gets its worst state."""
-    states: dict[str, list[str]] = {}
-    for outcome in run["outcomes"]:
-        states.setdefault(outcome["case"], []).append(outcome["state"])
-    return {id: worst(found) for id, found in states.items()}
 
 
 def _names(runs: Sequence[Json]) -> list[str]:

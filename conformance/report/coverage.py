@@ -17,6 +17,8 @@ from conformance.strings import abridged
 PARTIAL: Final = "partial"
 NOT_RUN: Final = "not run"
 SHORTENED: Final = "shortened"
+_LIBRARY_OPTIONS: Final = ("change", "compact", "read")
+"""The options of a greeting that add requests to the trials of the `library` profile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +29,8 @@ class Coverage:
     """The ids of the required cases that passed."""
     missing: Mapping[str, str]
     """What became of each other required case, by id: its state, "not run" or "shortened"."""
+    undeclared: Sequence[str] = ()
+    """The capabilities that the run would have tested if the implementation had declared them."""
 
     @property
     def required(self) -> int:
@@ -35,8 +39,16 @@ class Coverage:
 
     @property
     def fraction(self) -> str:
-        """The numbers of passed and of required cases, as in "3 of 4"."""
-        return f"{len(self.passed)} of {self.required}"
+        """The numbers of passed and of required cases, as in "3 of 4" or "4 of 4, shortened"."""
+        shortened = sum(reason == SHORTENED for reason in self.missing.values())
+        return f"{len(self.passed) + shortened} of {self.required}" + (f", {SHORTENED}" if shortened else "")
+
+    def describe_pass(self) -> str:
+        """Summarize a full pass, as in "all 4 cases passed; not declared, and so not tested: snapshot"."""
+        text = f"all {self.required} cases passed"
+        if self.undeclared:
+            text += f"; not declared, and so not tested: {', '.join(self.undeclared)}"
+        return text
 
     def label(self, verdict: str) -> str:
         """Return a verdict as the reports show it, which adds the fraction to "partial"."""
@@ -94,7 +106,19 @@ def measure_coverage(cases: Mapping[str, Case], outcomes: Sequence[Outcome], set
             missing[id] = SHORTENED
         else:
             passed.append(id)
-    return Coverage(passed, missing)
+    return Coverage(passed, missing, _undeclared(cases, profile, settings))
+
+
+def _undeclared(cases: Mapping[str, Case], profile: str, settings: Settings) -> list[str]:
+    if profile == "library":
+        return [name for name in _LIBRARY_OPTIONS if name not in settings.caps]
+    tested = {
+        name
+        for case in cases.values()
+        if case.profile == profile and settings.level.includes(case.level)
+        for name in case.capabilities
+    }
+    return sorted(name for name in tested if not settings.expects(name))
 
 
 def _belongs_to_level(case: Case, settings: Settings) -> bool:

@@ -48,8 +48,8 @@ class Evidence:
     """What the report shows about an outcome in addition to the outcome's own fields."""
 
     notes: Sequence[str]
-    folder: str = ""
-    """The path of the artifact directory. If it is empty, so are all the following attributes."""
+    has_artifacts: bool = False
+    """Whether the case has left artifacts. If not, all the following attributes are empty."""
     records: Sequence[RecordRow] = ()
     fields: Sequence[Line] = ()
     """The fields of the offending frame."""
@@ -84,7 +84,7 @@ class EvidenceReader:
         # A store's nodes run on until the end of the case, so their last output can be a minute late.
         logs = [] if case["group"] == "store" else sorted(folder.glob("nodes/*/stderr.txt"))
         evidence = Evidence(
-            notes, str(folder), stderr={log.parent.name: stderr_excerpt(log, 12) for log in logs}
+            notes, has_artifacts=True, stderr={log.parent.name: stderr_excerpt(log, 12) for log in logs}
         )
         if case["group"] == "library":
             if (diagram := folder / DIAGRAM_FILE).exists():
@@ -113,7 +113,8 @@ def _draw(records: Sequence[Record], outcome: Outcome, title: str) -> str:
         _failure_mark(records[focus], outcome),
         *records[focus + 1 : focus + 1 + _AFTER * 5],
     ]
-    timeline = build_timeline(shown, since=records[begin].time if begin else None)
+    offending = records[focus] if focus == outcome.record else None
+    timeline = build_timeline(shown, since=records[begin].time if begin else None, offending=offending)
     drawn = svg(timeline, time_origin=0.0)
     drawn = drawn.replace('aria-labelledby="t d"', f'aria-label="{escape(title)}"', 1)
     return drawn.replace('<title id="t">', "<title>", 1).replace('<desc id="d">', "<desc>", 1)

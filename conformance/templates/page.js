@@ -19,10 +19,26 @@
   function open() {
     const entry = location.hash && document.getElementById(decodeURIComponent(location.hash.slice(1)));
     if (!entry || !entry.matches(".entry")) return;
-    entry.hidden = false;
+    if (entry.hidden) {
+      search.value = "";
+      for (const button of buttons) button.setAttribute("aria-pressed", "true");
+      filter();
+    }
     entry.open = true;
     entry.scrollIntoView();
   }
+
+  // A diagram can only be scrolled once it is visible, so wait until it has a size.
+  const diagrams = new ResizeObserver((changes) => {
+    for (const { target: box } of changes) {
+      if (!box.clientHeight) continue;
+      diagrams.unobserve(box);
+      const failure = box.querySelector(".offending") ?? [...box.querySelectorAll(".rule, .last")].pop();
+      if (failure)
+        box.scrollTop += failure.getBoundingClientRect().top - box.getBoundingClientRect().top - box.clientHeight / 2;
+    }
+  });
+  for (const box of document.querySelectorAll(".drawn")) diagrams.observe(box);
 
   for (const button of buttons)
     button.addEventListener("click", () => {
@@ -31,7 +47,8 @@
     });
   search.addEventListener("input", filter);
   addEventListener("hashchange", open);
-  for (const tile of tiles) tile.addEventListener("click", () => setTimeout(open));
+  // A second click on a link does not change the hash.
+  for (const link of document.querySelectorAll('a[href^="#"]')) link.addEventListener("click", () => setTimeout(open));
   document.querySelector("#unfold").addEventListener("click", () => {
     const close = entries.every((entry) => entry.hidden || entry.open);
     for (const entry of entries) if (!entry.hidden) entry.open = !close;

@@ -149,6 +149,8 @@ class _Drawing:
         # A trace file stores microseconds. Without the same rounding here, a diagram drawn from memory could
         # show a frame one millisecond apart from the report, which is made from the file.
         stored_time = round(row.time, 6)
+        if isinstance(row, Arrow) and row.is_offending:
+            yield _rect("offending", 4, y - 13, self._width - 8, _ROW + _SLOPE - 4, 6)
         yield _text("time", _GUTTER - 12, y + 4, f"{stored_time - self._time_origin:.3f}")
         match row:
             case Arrow():

@@ -33,6 +33,7 @@ text{fill:var(--ink)}
 .label{paint-order:stroke;stroke:var(--bg);stroke-width:4px;stroke-linejoin:round}
 .middle{text-anchor:middle}
 .msg:hover .arrow{stroke-width:3}
+.offending{fill:var(--fault);fill-opacity:.13;stroke:var(--fault)}
 .band{fill:var(--band)}
 .label.inband{stroke:var(--band)}
 .rule{stroke:var(--soft);stroke-dasharray:6 4;fill:none}

@@ -30,6 +30,7 @@ def build_timeline(
     until: float | None = None,
     everything: bool = False,
     is_asked: Callable[[Sent], bool] | None = None,
+    offending: Record | None = None,
     rows_max: int = 2000,
 ) -> Timeline:
     """Convert trace records into the rows of a message diagram.
@@ -43,9 +44,10 @@ def build_timeline(
         everything: Whether to give every message its own row. By default, consecutive heartbeats and peer lists
             share a row, and pings are omitted.
         is_asked: A predicate that selects the frames to show. By default, all are shown.
+        offending: The record that shows a failure. Its arrow is marked, and never merged with others.
         rows_max: The maximum number of rows. Later rows are only counted.
     """
-    builder = _TimelineBuilder(is_asked)
+    builder = _TimelineBuilder(is_asked, offending)
     rows: list[Row] = []
     roles: dict[str, Role] = {}
     left_out = 0
@@ -101,8 +103,9 @@ class _Node:
 class _TimelineBuilder:
     """A converter from records to diagram rows, which tracks each node's role and term."""
 
-    def __init__(self, is_asked: Callable[[Sent], bool] | None = None) -> None:
+    def __init__(self, is_asked: Callable[[Sent], bool] | None, offending: Record | None) -> None:
         self._is_asked = is_asked
+        self._offending = offending
         self.nodes: dict[str, _Node] = {}
         self.members: set[str] = set()
         self._commits: dict[tuple[str, int], int] = {}
@@ -119,9 +122,9 @@ class _TimelineBuilder:
                 case Raw(time, _, source, target, data, problem):
                     text = f"{len(data):,} bytes that are not a frame"
                     ends = self._known(source), self._known(target)
-                    yield _Item(
-                        Arrow(time, source=ends[0], target=ends[1], text=text, tone="error", about=problem)
-                    )
+                    arrow = Arrow(time, source=ends[0], target=ends[1], text=text, tone="error", about=problem)
+                    arrow.is_offending = record is self._offending
+                    yield _Item(arrow)
                 case Marked():
                     yield from self._marked(record)
                 case Opened(_, connection, dialler, listener, _):
@@ -136,6 +139,7 @@ class _TimelineBuilder:
         source = self._known(record.source)
         target = self._known(record.target)
         arrow = Arrow(record.time, source=source, target=target, fate=record.fate)
+        arrow.is_offending = record is self._offending
         hidden = self._is_asked is not None and not self._is_asked(record)
         try:
             message = decode(record.frame)
@@ -156,7 +160,7 @@ class _TimelineBuilder:
         row = self._update_sender(arrow, message, source)
         if row is not None:
             yield _Item(row)
-        is_notable = arrow.badges or arrow.roles or record.fate != "passed"
+        is_notable = arrow.is_offending or arrow.badges or arrow.roles or record.fate != "passed"
         yield _Item(arrow, "" if is_notable else routine, hidden)
 
     def _known(self, node: str | None) -> str:

@@ -39,6 +39,8 @@ class Arrow(Row):
     fate: str = "passed"
     about: str = ""
     """The tooltip with the full message."""
+    is_offending: bool = False
+    """Whether the message shows a failure."""
 
 
 @dataclass(slots=True)

@@ -85,7 +85,11 @@ def test_only_a_run_of_all_cases_is_green(profile: str, level: Level, name: str)
     assert whole["verdict"] == "conforms"
     assert {each["verdict"] for each in whole["safety"]} <= {"PASS"}
     assert badge(whole)["label"] == f"casty conformance: {name}"
-    assert (badge(whole)["message"], badge(whole)["color"]) == (f"{required} of {required}", "brightgreen")
+    message = f"{required} of {required} (without {', '.join(whole['undeclared'])})"
+    assert (badge(whole)["message"], badge(whole)["color"]) == (message, "brightgreen")
+    assert {"snapshot", "members"} <= set(whole["undeclared"]) or profile != "protocol"
+    declared = graded(outcomes, level=level, caps=frozenset(whole["undeclared"]))
+    assert declared["undeclared"] == []
 
     part = graded([each for each in outcomes if each.case != whole["passed"][0]], level=level)
     assert (part["verdict"], part["missing"]) == ("partial", {whole["passed"][0]: "not run"})
@@ -258,3 +262,10 @@ def test_a_case_that_times_out_in_setup_names_the_step(tmp_path: Path, monkeypat
 
     outcome = play(run, tmp_path, replace(load()["E-06"], seconds=0.01))
     assert (outcome.setup_step, outcome.candidates) == (setup.ELECTION.name, [*setup.ELECTION.rules])
+
+
+def test_a_shortened_search_counts_as_passed_but_not_in_full() -> None:
+    assert (
+        badge(graded(all_passed("library", Level.STRICT), trials=20))["message"]
+        == "partial (5 of 5, shortened)"
+    )
