@@ -95,6 +95,7 @@ if ROLE == "node":
     options: dict[str, Any] = {
         "expected_cluster_size": len(seeds),
         "join_only": os.environ["STORE_JOINS"] != "0",
+        "insecure": True,  # The clients run on another host of the suite's private network.
     }
     options["kept_entries"] = 10  # so a node that lags needs the snapshot
     options |= {name: json.loads(value) for name, value in (each.split("=", 1) for each in SETTINGS)}
