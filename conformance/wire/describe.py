@@ -26,6 +26,7 @@ from conformance.wire.value import value_in
 __all__ = [
     "Line",
     "command_text",
+    "commands_text",
     "details",
     "encoded_text",
     "escaped",
@@ -34,6 +35,7 @@ __all__ = [
     "hexdump",
     "id_text",
     "job_text",
+    "logged_commands",
     "members_text",
     "queue_message_text",
     "response_text",
@@ -230,7 +232,7 @@ def _ask(message: Message) -> Iterable[str]:
     request = message["message"]
     if commands := forwarded_commands(message):
         yield f"append term={value_text(request.get('term'))} serial={value_text(request.get('serial'))}"
-        yield _listed(map(command_text, commands), len(commands))
+        yield commands_text(commands)
     else:
         yield value_text(request)
 
@@ -243,6 +245,17 @@ def forwarded_commands(message: Message) -> list[bytes]:
             return commands if len(commands) == len(pairs) else []
         case _:
             return []
+
+
+def logged_commands(message: Message) -> list[bytes]:
+    """Return the encoded commands of the application among a message's log entries."""
+    entries: Sequence[Entry] = message.get("entries", ())
+    return [entry.data for entry in entries if entry.kind == "command" and not is_batch(entry.data)]
+
+
+def commands_text(commands: Sequence[bytes]) -> str:
+    """Format a list of encoded commands briefly."""
+    return _listed(map(command_text, commands), len(commands))
 
 
 def command_text(data: bytes) -> str:
@@ -458,8 +471,6 @@ def _append(message: Message) -> Iterable[str]:
     else:
         yield "heartbeat"
     yield f"commit={message['leader_commit']} seq={message['seq']}"
-    commands = [entry.data for entry in entries if entry.kind == "command" and not is_batch(entry.data)]
-    yield _listed(map(command_text, commands), len(commands))
 
 
 def _configurations(entries: Sequence[Entry], first: int) -> Iterable[str]:

@@ -40,7 +40,7 @@ def writer(form: str, style: Style, clock: Clock) -> Writer:
 
 
 class _JsonLines:
-    """A writer that prints one JSON object per event. `wire-dump encode` can convert frames back to bytes."""
+    """A writer that prints one JSON object per event. `wire-dump encode` can build frames from them."""
 
     def __init__(self, detail: int) -> None:
         self._detail = detail

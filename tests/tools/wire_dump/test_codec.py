@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+import sys
 
 import pytest
 
@@ -103,3 +105,20 @@ def test_the_exit_status_of_decode(tool: Tool) -> None:
     status, out, _ = tool("decode", "11000000 0g")
     assert status == 2
     assert "'0g' in line 1, column 10" in out
+
+
+@pytest.mark.parametrize(
+    ("text", "explanation"),
+    [
+        ('[\n  {"type": "PING"}\n]\n', "got a JSON array. Pass one object per line"),
+        ('[{"type": "PING"}]\n', "got a JSON array. Pass one object per line"),
+        ('{\n  "type": "PING"\n}\n', "line 1: not JSON"),
+    ],
+)
+def test_encode_explains_input_that_is_not_one_object_per_line(
+    text: str, explanation: str, tool: Tool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    result = tool("encode", "-")
+    assert (result.status, result.out) == (64, "")
+    assert explanation in result.err

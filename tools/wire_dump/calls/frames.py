@@ -96,6 +96,7 @@ def _replicated_request(item: Item) -> Request:
     actor = address if isinstance(address, str) else ""
     is_numbered = isinstance(item["session"], bytes) and isinstance(item.get("serial"), int)
     is_long_poll = item.get("known") is not None or item.get("up_to_date") is True
+    identity: Hashable
     if is_numbered:
         identity = (item["session"], item["serial"])
     else:

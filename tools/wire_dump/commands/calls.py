@@ -64,7 +64,7 @@ def _redacted(call: Call) -> Call:
 
 
 def _table(found: Iterable[Call]) -> Iterator[str]:
-    widths = list(_WIDTHS)
+    widths = list[int](_WIDTHS)
     yield _row(_HEADINGS, widths)
     for call in found:
         cells = [printable(cell) for cell in _cells(call)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from conformance.wire.batch import Command, is_batch
-from conformance.wire.describe import forwarded_commands
+from conformance.wire.batch import Command
+from conformance.wire.describe import forwarded_commands, logged_commands
 from conformance.wire.extension import Collection
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError, read
@@ -47,8 +47,7 @@ def decode_items(message: Message) -> list[Item]:
 
 def decode_commands(message: Message) -> list[Any]:
     """Return the values of the application's commands that a frame replicates or forwards (REQUEST-1)."""
-    logged = [each.data for each in message.get("entries", ()) if each.kind == "command"]
-    commands = [data for data in logged if not is_batch(data)] + forwarded_commands(message)
+    commands = logged_commands(message) + forwarded_commands(message)
     return [decode_value(Command.split(data).value) for data in commands]
 
 
