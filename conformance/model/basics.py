@@ -23,10 +23,18 @@ class Violation(Exception):
         field: The name of the incorrect field in the node's message, or an empty string.
         got: What the node did instead, or an empty string if its message shows that.
         alternatives: The ids of other rules whose violation would look the same.
+        observed: The unsafe act in plain words, such as "committed without a quorum", or an empty string.
     """
 
     def __init__(
-        self, rule: str, expected: str, *, field: str = "", got: str = "", alternatives: tuple[str, ...] = ()
+        self,
+        rule: str,
+        expected: str,
+        *,
+        field: str = "",
+        got: str = "",
+        alternatives: tuple[str, ...] = (),
+        observed: str = "",
     ) -> None:
         super().__init__(f"{rule}: expected {expected}")
         self.rule = rule
@@ -34,18 +42,19 @@ class Violation(Exception):
         self.field = field
         self.got = got
         self.alternatives = alternatives
+        self.observed = observed
 
 
-def require(holds: object, rule: str, expected: str, field: str = "") -> None:
-    """Raise a `Violation` of `rule`, with the details `expected` and `field`, unless `holds` is true."""
+def require(holds: object, rule: str, expected: str, field: str = "", *, observed: str = "") -> None:
+    """Raise a `Violation` of `rule` with the given details, unless `holds` is true."""
     if not holds:
-        raise Violation(rule, expected, field=field)
+        raise Violation(rule, expected, field=field, observed=observed)
 
 
-def require_equal(got: object, wanted: object, rule: str, what: str) -> None:
+def require_equal(got: object, wanted: object, rule: str, what: str, *, observed: str = "") -> None:
     """Raise a `Violation` of `rule` unless `got` equals `wanted`. `what` names the value."""
     if got != wanted:
-        raise Violation(rule, f"{what} to be {wanted!r}", got=repr(got))
+        raise Violation(rule, f"{what} to be {wanted!r}", got=repr(got), observed=observed)
 
 
 @contextlib.contextmanager
@@ -55,6 +64,7 @@ def checking(received: Received) -> Generator[None]:
         yield
     except Violation as broken:
         got = broken.got or summary(received.message)
+        got = f"{broken.observed}: {got}" if broken.observed else got
         failure = received.failure(broken.expected, got, broken.field)
         failure.is_safety_violation = True  # the model allows for any delay of the suite
         if broken.alternatives:

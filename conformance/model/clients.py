@@ -135,7 +135,11 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
 def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict[str, Any]) -> None:
     """Check that a read was confirmed by a quorum, and that it is not stale (READ-1, READ-2)."""
     index = answer["index"]
-    require(read.is_confirmed, "READ-2", "no response before a quorum confirms the leadership")
+    rule = "MEMBERS-3" if server.is_basic else "READ-2"  # a basic trial reads only to test a quorum
+    expected = "no response before a quorum confirms the leadership"
+    require(read.is_confirmed, rule, expected, observed="served a read without a quorum")
+    if server.is_basic:
+        return
     require(server.commit_max >= read.first, "READ-1", "no response before its no-op is committed")
     low = max(read.index_min, read.first)
     high = server.commit_max

@@ -27,8 +27,8 @@ class Follower:
     requests: int = 0
     sent: int = 0
     """The highest log index that the leader has sent to the peer."""
-    snapshot: tuple[int, bytes] = (0, b"")
-    """The checksum of the snapshot that the peer is receiving, and the data that it has so far."""
+    snapshot: tuple[object, bytes] = (None, b"")
+    """The last index and checksum of the snapshot that the peer is receiving, and its data so far."""
     responses: list[tuple[Received, Fields]] = field(default_factory=list[tuple[Received, Fields]])
     """The requests that the peer has answered on its current connection, each with the response's fields."""
 
@@ -83,8 +83,9 @@ class Follower:
     def _store_chunk(self, request: Received) -> Fields:
         """Check a snapshot chunk from the leader, store it, and return the response's fields."""
         index = request["last_included_index"]
-        checksum, part = self.snapshot
-        if checksum != request["checksum"]:
+        identity = index, request["checksum"]
+        receiving, part = self.snapshot
+        if receiving != identity:
             part = b""
         is_wanted = request["offset"] == len(part)
         if is_wanted:
@@ -93,7 +94,7 @@ class Follower:
             self.leadership.check_chunk(request.message, part if is_wanted else b"")
             require(len(part) <= request["size"], "SNAP-3", "no more bytes than its size", "size")
         is_installed = is_wanted and request["done"]
-        self.snapshot = (0, b"") if is_installed else (request["checksum"], part)
+        self.snapshot = (None, b"") if is_installed else (identity, part)
         leader_log = self.leadership.server.log
         if is_installed and common_prefix(self.log, leader_log) < index:
             self.log = leader_log[:index]

@@ -80,4 +80,6 @@ class StateMachine:
         require_equal(store, self.store.state(), "REPLICA-3", "the store in its snapshot")
         if dictionary is None:  # `$kv` has never got a command
             dictionary = pack([])
-        require_equal(dictionary, self.dictionary(), "KV-5", "$kv in its snapshot")
+        require_equal(
+            dictionary, self.dictionary(), "KV-5", "$kv in its snapshot", observed="wrong state in a snapshot"
+        )

@@ -45,7 +45,7 @@ from conformance.model.plan import (
 )
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
-from conformance.model.steps import KINDS, Kind
+from conformance.model.steps import KINDS, SITUATIONS, Kind
 from conformance.model.trial import Trial
 from conformance.outcome import State
 from conformance.suite.runner import run_case
@@ -297,7 +297,8 @@ def test_every_kind_of_step_is_drawn() -> None:
         *EXPENSIVE_KINDS,
     }
     basic = {*BASIC_FOLLOWING, *BASIC_CAMPAIGNING, *BASIC_LEADING}
-    assert {*FOLLOWING, *CAMPAIGNING, *LEADING, *TIMERS, *basic, *rare} == KINDS.keys()
+    assert {*FOLLOWING, *CAMPAIGNING, *LEADING, *TIMERS, *basic, *rare} == KINDS.keys() - SITUATIONS.keys()
+    basic |= {"compact", "overwrite_with_snapshot"}  # for a node that declares `snapshot`
     for table, known in ((FOLLOW_UPS, KINDS.keys()), (BASIC_FOLLOW_UPS, basic)):
         assert {kind for follow_ups in table.values() for each in follow_ups for kind in each.split()} <= known
 

@@ -6,20 +6,65 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from conformance.model.plan import Choices
-from conformance.model.steps import campaigning, crashing, following, leading
+from conformance.model.steps import (
+    campaigning,
+    compacting,
+    crashing,
+    following,
+    installing,
+    leading,
+    miscounting,
+    reconfiguring,
+)
 from conformance.model.trial import Trial
 
 
 class Kind(NamedTuple):
     """A kind of step: the function that runs it, and the capabilities that the node must have for it."""
 
-    run: Callable[[Trial, Choices], Awaitable[None]]
+    run: Callable[[Trial, Choices], Awaitable[bool | None]]
+    """Runs the step. A situation returns whether it was reached, and other steps return None."""
     needs: tuple[str, ...] = ()
     may_burst: bool = False
     """Whether the step may start while the requests of earlier steps still await their responses."""
 
 
-KINDS: Final = {
+_COMPACTS: Final = ("snapshot", "introspect")
+
+SITUATIONS: Final = {
+    kind.run.__name__: kind
+    for kind in (
+        Kind(installing.resend_accepted_requests),
+        Kind(installing.install_over_conflicting_entries, ("snapshot",)),
+        Kind(installing.install_known_entries, ("snapshot",)),
+        Kind(installing.abandon_transfer, ("snapshot",)),
+        Kind(installing.interleave_transfers, ("snapshot",)),
+        Kind(installing.power_cut_after_install, ("snapshot",)),
+        Kind(installing.power_cut_during_overwrite, ("snapshot",)),
+        Kind(compacting.compact_in_later_term, ("snapshot",)),
+        Kind(compacting.compact_inside_burst, _COMPACTS),
+        Kind(compacting.compact_during_slow_sync, _COMPACTS),
+        Kind(compacting.compact_between_received_chunks, _COMPACTS),
+        Kind(compacting.compact_between_sent_chunks, _COMPACTS),
+        Kind(compacting.power_cut_during_compaction, _COMPACTS),
+        Kind(miscounting.reject_with_high_hint),
+        Kind(miscounting.mix_votes_and_pre_votes),
+        Kind(reconfiguring.campaign_with_old_majority),
+        Kind(reconfiguring.campaign_with_new_majority),
+        Kind(reconfiguring.campaign_with_union_majority),
+        Kind(reconfiguring.campaign_after_removal),
+        Kind(reconfiguring.change_with_old_majority, ("members",)),
+        Kind(reconfiguring.change_with_new_majority, ("members",)),
+        Kind(reconfiguring.change_with_union_majority, ("members",)),
+        Kind(reconfiguring.truncate_configuration),
+        Kind(reconfiguring.restart_with_configuration),
+        Kind(reconfiguring.install_configuration, ("snapshot",)),
+        Kind(reconfiguring.compact_configuration, ("snapshot",)),
+    )
+}
+"""The kinds of step that set up one particular sequence of events by themselves."""
+
+KINDS: Final = SITUATIONS | {
     kind.run.__name__: kind
     for kind in (
         Kind(following.append, may_burst=True),
