@@ -19,7 +19,6 @@ import stat
 import struct
 import threading
 import time
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -79,6 +78,8 @@ class Disk:
         self._copies: dict[int, SyncedContent] = {}
         """The synced content of each file, by inode number. A tmpfs never reuses an inode number."""
         self._synchronous: set[int] = set()
+        self._synchronous_since: float | None = None
+        self._past_periods: list[tuple[float, float]] = []
         self._opening: set[str] = set()
         """Paths that were opened with O_DSYNC, and whose inode is not known yet."""
         self._lock = threading.Lock()
@@ -104,16 +105,29 @@ class Disk:
     def has_files(self) -> bool:
         return bool(self._files())
 
-    def may_have_synced(self, start: float, end: float) -> bool:
-        """Return whether data may have become durable between two readings of the monotonic clock."""
-        has_synced = bisect_left(self.sync_times, start) < bisect_right(self.sync_times, end)
-        return has_synced or bool(self._synchronous)  # The writes to such files are not tracked.
+    def sync_periods(self) -> list[tuple[float, float]]:
+        """Return the periods, on the monotonic clock, in which data may have become durable on this disk."""
+        with self._lock:
+            return [*((at, at) for at in self.sync_times), *self._past_periods, *self._synchronous_period()]
+
+    def _synchronous_period(self) -> list[tuple[float, float]]:
+        """Return when synchronous files were written since the last power cut. We do not see each write."""
+        if self._synchronous_since is None:
+            return []
+        changed_at = 0.0
+        for inode, path in self._files().items():
+            if inode in self._synchronous:
+                with contextlib.suppress(FileNotFoundError):
+                    changed_at = max(changed_at, os.stat(path).st_mtime)
+        return [(self._synchronous_since, changed_at - time.time() + time.monotonic())]
 
     def cut_power(self) -> None:
         """Discard all writes that were not synced. The node must already be dead."""
         with self._lock:
             self.has_tripped = False
             self._find_opened()
+            self._past_periods += self._synchronous_period()
+            self._synchronous_since = None
             files = self._files()
             self._copies = {inode: copy for inode, copy in self._copies.items() if inode in files}
             for inode, path in files.items():
@@ -184,6 +198,7 @@ class Disk:
         )
         if flags & _O_TMPFILE or name.startswith(("/proc/", "/dev/fd/")):
             self.untracked_sync = f"it opens a file without a name with O_DSYNC or O_SYNC: {name}"
+        self._synchronous_since = self._synchronous_since or time.monotonic()
         self._opening.add(os.path.join(base, name))
 
     def _record_submit(self, process: str, count: int, address: int) -> None:
@@ -202,6 +217,7 @@ class Disk:
     def _make_synchronous(self, path: str) -> None:
         if (inode := self._inode(path)) is not None:
             self._synchronous.add(inode)
+            self._synchronous_since = self._synchronous_since or time.monotonic()
             self.sync_times.append(time.monotonic())
 
     def _inode(self, path: str) -> int | None:

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import signal
 import time
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
@@ -443,8 +444,11 @@ class Store:
         by luck, or on a disk that we do not control.
         """
         origin = time.monotonic() - self.env.trace.now()
+        periods = sorted(period for node in self.nodes for period in node.disk.sync_periods())
+        starts = [start for start, _ in periods]
+        latest_ends = [0.0, *itertools.accumulate((end for _, end in periods), max)]
         synced = sum(
-            any(node.disk.may_have_synced(origin + each.called, origin + each.returned) for node in self.nodes)
+            latest_ends[bisect_right(starts, origin + each.returned)] >= origin + each.called
             for each in writes
             if each.returned is not None
         )

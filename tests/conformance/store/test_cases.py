@@ -44,6 +44,7 @@ OUTCOMES: Final = [
     ("V-05", "stale-lock", State.FAIL, "wanted each node to serve again"),
     ("V-08", "unsynced-id", State.NONSTRICT, "n1 exited with status 1"),
     ("V-08", "no-cas", State.PASS, "acknowledged writes"),
+    ("V-08", "dsync", State.PASS, "acknowledged writes"),
     ("V-02", "no-cas", State.SKIP, "not declared: cas"),
     ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
     ("V-04", "no-cas", State.INCONCLUSIVE, "no get through n2 succeeded while n1 was paused"),

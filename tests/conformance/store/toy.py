@@ -21,7 +21,8 @@ from typing import Any
 HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("ADDRESS", "ADDRESSES", "DATA"))
 LOG = Path(os.environ.get("TOY_FOLDER", DATA), "log")
 if ROLE == "node" and "TOY_CONFIGURATION" in os.environ:
-    Path(DATA, os.environ["TOY_CONFIGURATION"]).write_text(f"log = {LOG}")
+    file = os.open(Path(DATA, os.environ["TOY_CONFIGURATION"]), os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
+    os.write(file, b"toy")
 PRIMARY = HOSTS.split(",")[0]
 values: dict[str, str] = {}
 forwarded: dict[str, str] = {}
@@ -49,7 +50,9 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
         if "no-log" not in FAULTS:
             with LOG.open("a") as log:
                 print(json.dumps([key, value]), file=log, flush=True)
-                if "no-fsync" not in FAULTS:
+                if "dsync" in FAULTS:
+                    os.close(os.open(LOG, os.O_WRONLY | os.O_DSYNC))  # The suite then keeps all of the file.
+                elif "no-fsync" not in FAULTS:
                     os.fsync(log)
         values[key] = value
         return True
