@@ -1,12 +1,14 @@
-"""Check that the conformance suite kills each mutant in `suite.toml` or `tutorial.toml`.
+"""Check that the conformance suite kills each mutant in `suite.toml`, `tutorial.toml` or `javascript.toml`.
 
-A mutant is a copy of the library, or of the tutorial's node, with one deliberate bug. Each case that its entry
-names must fail, and must blame a rule that the mutant breaks.
+A mutant is a copy of the library, of the tutorial's node or of the JavaScript node, with one deliberate bug.
+Each case that its entry names must fail, and must blame a rule that the mutant breaks. For the JavaScript node,
+it must instead make a safety property FAIL.
 
     python -m tests.mutants                     run all mutants, two at a time
     python -m tests.mutants --only 'vote-*'     run the mutants whose name matches
     python -m tests.mutants --sample 24         run a sample of quick mutants that varies with the commit
     python -m tests.mutants --tutorial          run the mutants of the tutorial's node, at the level raft
+    python -m tests.mutants --javascript        run the mutants of the JavaScript node, at the level raft
     python -m tests.mutants --variant NAME      plant the safety bugs in the benign change NAME instead
     python -m tests.mutants --benign            check that harmless changes pass every case of their layer
     python -m tests.mutants --reference CMD     use CMD as the other implementation in mixed clusters
@@ -30,7 +32,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import partial
@@ -44,13 +46,15 @@ from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
 from conformance.levels import Level
 from conformance.outcome import HarnessError, Outcome, State
+from conformance.report.coverage import Coverage
+from conformance.report.safety import assess
 from conformance.settings import Settings
-from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
+from conformance.suite.probe import REFERENCE_PRELOAD, describe, time_scale
 from conformance.suite.runner import run_case
-from tests.mutants import tutorial
+from tests.mutants import javascript, tutorial
 from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
-from tests.mutants.table import SUITE, TUTORIAL, Mutant, broken_rules
+from tests.mutants.table import JAVASCRIPT, SUITE, TUTORIAL, Mutant, broken_rules
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
@@ -62,7 +66,7 @@ that copy.
 NODE = ("node", "--event-loop", "asyncio")
 """The arguments for `PROGRAM`. They avoid uvloop, which hides some bugs by setting TCP_NODELAY itself."""
 
-REFERENCE = ("node", str(LIBRARY.parent / "conformance" / "javascript" / "node.mjs"))
+REFERENCE = ("node", str(javascript.SOURCE / "node.mjs"))
 """The default command for the other implementation in mixed clusters."""
 
 
@@ -108,10 +112,14 @@ class Result:
         An invariant violation is exempt, because it proves that its rules were broken, if only as a
         consequence.
         """
+        if self.mutant.breaks_safety:
+            return False
         return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(_blamed(outcome))
 
     def _lacks_proof(self, outcome: Outcome) -> bool:
         """Return whether a failure had to show the bug itself, but shows only a symptom such as a timeout."""
+        if self.mutant.breaks_safety and outcome.state in _FOUND:
+            return not any(each.broken for each in assess(load(), [outcome], Coverage([], {})))
         if self.mutant.may_time_out or outcome.state not in _FOUND or outcome.invariant:
             return False
         return set(_blamed(outcome)) <= set(outcome.unproven)
@@ -137,7 +145,9 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     parser.add_argument("--only", default="*", help="run only the mutants whose name matches this glob")
-    parser.add_argument("--tutorial", action="store_true", help="mutate the tutorial's node, not the library")
+    node = parser.add_mutually_exclusive_group()
+    node.add_argument("--tutorial", action="store_true", help="mutate the tutorial's node, not the library")
+    node.add_argument("--javascript", action="store_true", help="mutate the JavaScript node, not the library")
     parser.add_argument("--benign", action="store_true")
     parser.add_argument("--variant", metavar="NAME", help="plant the safety bugs in this benign change")
     parser.add_argument("--sample", type=int, metavar="N", help="run N mutants, spread over the table")
@@ -150,7 +160,12 @@ def main() -> int:
         "--reference", default=shlex.join(REFERENCE), metavar="CMD", help="the other node of mixed clusters"
     )
     parsed = parser.parse_args()
-    table = {mutant.name: mutant for mutant in load_mutants(TUTORIAL if parsed.tutorial else SUITE)}
+    path, build = SUITE, build_casty_node
+    if parsed.tutorial:
+        path, build = TUTORIAL, build_tutorial_node
+    elif parsed.javascript:
+        path, build = JAVASCRIPT, build_javascript_node
+    table = {mutant.name: replace(mutant, breaks_safety=parsed.javascript) for mutant in load_mutants(path)}
     chosen = [
         mutant
         for mutant in table.values()
@@ -160,7 +175,6 @@ def main() -> int:
         if parsed.variant not in table:
             parser.error(f"the table has no entry {parsed.variant!r}; for the tutorial's table, add --tutorial")
         chosen = _plant_safety_bugs(chosen, table[parsed.variant])
-    build = build_tutorial_node if parsed.tutorial else build_casty_node
     if parsed.write is not None:
         if len(chosen) != 1:
             parser.error(f"--write needs one mutant, but --only {parsed.only!r} selects {len(chosen)}")
@@ -234,6 +248,18 @@ def build_tutorial_node(mutant: Mutant, folder: Path) -> Settings:
     )
 
 
+def build_javascript_node(mutant: Mutant, folder: Path) -> Settings:
+    """Write a mutated copy of the JavaScript node into `folder`, and return the settings for testing it."""
+    command = ("node", str(javascript.write_node(folder, mutant)))
+    return Settings(
+        command=command,
+        impl=f"JavaScript node with {mutant.name}",
+        level=Level.RAFT,
+        caps=frozenset(describe(command, scale=8).caps),
+        expected_failures={},
+    )
+
+
 def run(
     mutant: Mutant,
     scale: float,
@@ -261,11 +287,12 @@ def run(
             if settings.level.includes(case.level)
         ]
         try:
-            fork_server = ForkServer(settings.command, settings.preload, READY_SECONDS * scale)
+            seconds = READY_SECONDS * scale
+            fork_server = ForkServer(settings.command, settings.preload, seconds) if settings.preload else None
         except HarnessError as error:  # every case would fail, and none because of the mutant
             outcomes = tuple(Outcome(id, State.HARNESS_ERROR, 0.0, "", reason=str(error)) for id in ids)
         else:
-            with closing(fork_server):
+            with closing(fork_server) if fork_server else nullcontext():
                 outcomes = tuple(
                     _checked(mutant, _run_with_retries(cases[id], settings, fork_server)) for id in ids
                 )
@@ -275,7 +302,7 @@ def run(
     return result
 
 
-def _run_with_retries(case: Case, settings: Settings, fork_server: ForkServer) -> Outcome:
+def _run_with_retries(case: Case, settings: Settings, fork_server: ForkServer | None) -> Outcome:
     """Run a case, and retry with longer timeouts if it has no verdict because the suite itself stalled."""
     for factor in (1, 2, 4):
         outcome = run_case(case, replace(settings, scale=factor * settings.scale), fork_server=fork_server)

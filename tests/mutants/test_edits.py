@@ -8,9 +8,10 @@ from typing import Literal
 
 import pytest
 
+from tests.mutants import javascript
 from tests.mutants.edits import DriftError, Edit, Library, Location
 from tests.mutants.rename import renamed, update_addresses
-from tests.mutants.table import LIBRARY_TABLES, TUTORIAL, Mutant, load
+from tests.mutants.table import JAVASCRIPT, LIBRARY_TABLES, TUTORIAL, Mutant, load
 from tests.mutants.tutorial import write_node
 from tests.support import for_each
 
@@ -43,6 +44,13 @@ def test_every_mutant_of_the_tutorial_applies_and_changes_the_code(tmp_path: Pat
     write_node(tmp_path)
     for mutant in load(TUTORIAL):
         apply_each_edit(mutant, Library(tmp_path))
+
+
+def test_every_mutant_of_the_javascript_node_applies_and_changes_the_code(tmp_path: Path) -> None:
+    for mutant in load(JAVASCRIPT):
+        javascript.write_node(tmp_path, mutant)
+        for edit in mutant.edits:
+            assert (tmp_path / edit.at).read_bytes() != (javascript.SOURCE / edit.at).read_bytes(), mutant.name
 
 
 def apply_each_edit(mutant: Mutant, library: Library) -> None:

@@ -9,7 +9,7 @@ from conformance.case import Layer
 from conformance.cases import load
 from conformance.levels import Level
 from conformance.suite import traceability
-from tests.mutants.table import SUITE, TUTORIAL, broken_rules
+from tests.mutants.table import JAVASCRIPT, SUITE, TUTORIAL, broken_rules
 from tests.mutants.table import load as load_mutants
 
 MUTANTS: Final = [*load_mutants(SUITE), *load_mutants(TUTORIAL)]
@@ -46,6 +46,12 @@ def test_rules_that_a_mutant_breaks_are_cited_by_the_cases_that_kill_it() -> Non
         assert set(mutant.killed_by) <= cases.keys(), mutant.name
         cited = {rule for id in mutant.killed_by for rule in cases[id].rules}
         assert set(mutant.rules) <= cited, mutant.name
+
+
+def test_cases_of_the_level_raft_kill_the_mutants_of_the_javascript_node() -> None:
+    cases = load()
+    for mutant in load_mutants(JAVASCRIPT):
+        assert {cases[id].level for id in mutant.killed_by} == {Level.RAFT}, mutant.name
 
 
 def test_benign_mutants_are_exempt_only_from_strict_scripted_cases() -> None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
+from typing import Any
 from zlib import crc32
 
 from conformance.cases.common.steps import state_bytes
 from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
-from conformance.harness.peer.scripted_cluster import ScriptedCluster
-from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Message, encode_configuration, message
-from conformance.wire.value import pack
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
+from conformance.outcome import ExpectationFailed, blaming
+from conformance.wire.message import Entry, Message, encode_configuration, message
+from conformance.wire.value import pack, value_in
 
 STATE = pack([["a", 1], ["b", "two"]])
 """The default snapshot data: an encoded `$kv` state with two keys (KV-5)."""
@@ -28,6 +30,7 @@ def snapshot_chunk(
     offset: int = 0,
     end: int | None = None,
     cluster_id: bytes | None = None,
+    configuration: Entry | None = None,
 ) -> Message:
     """Build an InstallSnapshot request from `peer` that carries `data[offset:end]`.
 
@@ -40,7 +43,9 @@ def snapshot_chunk(
         offset: The position of the chunk's first byte.
         end: The position after the chunk's last byte. By default, the end of the snapshot.
         cluster_id: The cluster id in the snapshot's configuration.
+        configuration: The last configuration entry that the snapshot covers. By default, entry 1.
     """
+    founders = encode_configuration(cluster_id or scripted.cluster_id, scripted.members)
     part = data[offset:end]
     return message(
         "INSTALL_SNAPSHOT_REQ",
@@ -49,7 +54,7 @@ def snapshot_chunk(
         last_included_index=last[0],
         last_included_term=last[1],
         members=list(scripted.members),
-        configuration=encode_configuration(cluster_id or scripted.cluster_id, scripted.members),
+        configuration=founders if configuration is None else configuration.data,
         size=len(data),
         checksum=crc32(data),
         offset=offset,
@@ -59,22 +64,111 @@ def snapshot_chunk(
 
 
 async def install_snapshot(
-    scripted: ScriptedCluster, peer: Peer, last: tuple[int, int], data: bytes = STATE
+    scripted: ScriptedCluster,
+    peer: Peer,
+    last: tuple[int, int],
+    data: bytes = STATE,
+    configuration: Entry | None = None,
 ) -> Received:
     """Send a snapshot from `peer` in one chunk, require the node to install it, and return the response.
 
     `last` is the index and term of the last entry that the snapshot covers.
     """
-    received = await peer.ask(snapshot_chunk(scripted, peer, last, data=data))
-    return received.expect(installed=True, last_included_index=last[0])
+    received = await peer.ask(snapshot_chunk(scripted, peer, last, data=data, configuration=configuration))
+    try:
+        return received.expect(installed=True, last_included_index=last[0])
+    except ExpectationFailed as failure:
+        failure.candidates = ("SNAP-2", "SNAP-6")  # A refusal is safe, whatever the case is about.
+        raise
+
+
+def appends(*terms: int, first: int = 2) -> list[Entry]:
+    """Build one entry for each of `terms`, for consecutive log indexes starting at `first`.
+
+    Each appends its term and index to one key, so the state shows an entry that is skipped or applied twice.
+    """
+    numbered = enumerate(terms, first)
+    return [Entry(term, "command", command("append", value=f"{term}:{index} ")) for index, term in numbered]
+
+
+def last_of(log: Sequence[Entry]) -> tuple[int, int]:
+    """Return the index and term of the last entry of `log`, which begins at index 2."""
+    return len(log) + 1, log[-1].term
+
+
+def values_after(log: Sequence[Entry]) -> dict[str, object]:
+    """Return the contents of `$kv` after the puts, appends and deletes in `log`."""
+    values: dict[str, object] = {}
+    for each in (value_in(entry.data) for entry in log if entry.kind == "command"):
+        if each["op"] == "put":
+            values[each["key"]] = each["value"]
+        elif each["op"] == "append":
+            values[each["key"]] = f"{values.get(each['key'], '')}{each['value']}"
+        else:
+            values.pop(each["key"], None)
+    return values
+
+
+def snapshot_of(log: Sequence[Entry]) -> bytes:
+    """Return the data of a snapshot that covers `log` (KV-5)."""
+    return state_bytes(values_after(log))
 
 
 async def expect_values(scripted: ScriptedCluster, **wanted: object) -> None:
     """Require the node's key-value test actor, `$kv`, to hold exactly `wanted`, by comparing digests (KV-5)."""
-    client = await scripted.client()
-    digest = await client.raft("digest")
+    _compare(await (await scripted.client()).raft("digest"), wanted)
+
+
+async def expect_state(scripted: ScriptedCluster, committed: Sequence[Entry]) -> None:
+    """Require the node's state to result from a prefix of `committed`, the committed entries from index 2 on.
+
+    The node's last applied index says how long that prefix is.
+    """
+    digest = await (await scripted.client()).raft("digest")
+    applied = digest["last_applied"]
+    if applied > len(committed) + 1:
+        raise ExpectationFailed(
+            f"no entry after {len(committed) + 1} to be applied, because none is committed",
+            f"last_applied {applied}",
+            rules=("COMMIT-3",),
+        )
+    _compare(digest, values_after(committed[: max(applied - 1, 0)]))
+
+
+async def commit_and_expect_state(scripted: ScriptedCluster, leader: Peer, log: Sequence[Entry]) -> None:
+    """Commit `log`, which the node has acknowledged from index 2 on, and require the state that results."""
+    last = last_of(log)
+    await expect_entry(scripted, leader, last)
+    await scripted.replicate(leader, last, [], commit=last[0])
+    await expect_state(scripted, log)  # A wrong state says more than a timeout in the next step.
+    await scripted.applied(last[0])
+    await expect_state(scripted, log)
+
+
+def _compare(digest: Mapping[str, Any], wanted: Mapping[str, object]) -> None:
     expected = sha256(state_bytes(wanted)).hexdigest()
     if digest["sha256"] != expected:
         raise ExpectationFailed(
-            f"the state {wanted}, digest {expected[:16]}…", f"digest {str(digest['sha256'])[:16]}…"
+            f"the state {wanted} after entry {digest['last_applied']}, digest {expected[:16]}…",
+            f"digest {str(digest['sha256'])[:16]}…",
+            rules=("COMMIT-3",),
         )
+
+
+async def expect_entry(scripted: ScriptedCluster, leader: Peer, entry: tuple[int, int]) -> None:
+    """Require that the node still has the acknowledged entry with this index and term, or a snapshot of it."""
+    response = await leader.ask(leader.append(scripted.term, entry))
+    if not response["success"]:
+        expected = f"n1 to keep the entry {entry}, which it had acknowledged"
+        failure = response.failure(expected, "a rejection of a heartbeat after that entry", "success")
+        if response["term"] == scripted.term:  # In a later term, it must refuse whatever its log holds.
+            failure.rules = ("PERSIST-1",)
+        raise failure
+
+
+async def expect_no_entry(scripted: ScriptedCluster, leader: Peer, entry: tuple[int, int]) -> None:
+    """Require that the node does not claim to have the entry with this index and term."""
+    response = await leader.ask(leader.append(scripted.term, entry))
+    if response["success"]:
+        with blaming("APPEND-2"):
+            raise response.failure(f"n1 not to have an entry {entry}", "success after that entry", "success")

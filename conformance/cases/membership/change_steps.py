@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from conformance.case import Harm, case
-from conformance.cases.common.membership import wait_for_leader_commit
+from conformance.cases.common.membership import ALL_ENTRIES, expect_no_commit, wait_for_leader_commit
 from conformance.cases.common.stale_directories import disconnect
 from conformance.cases.common.steps import acknowledge_all, next_heartbeats, start_as_leader, wait_for_entry
-from conformance.cases.membership.inherited_changes import ALL_ENTRIES, expect_configuration, next_configuration
+from conformance.cases.membership.inherited_changes import expect_configuration, next_configuration
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.levels import Level
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, blaming
 
 CAPS = ("members",)
 
@@ -49,7 +49,7 @@ async def expect_no_entry(scripted: ScriptedCluster, peer: Peer, index: int, why
             raise beat.failure(f"no entry {index}, {why}", "a request that reaches it", "entries")
 
 
-@case("J-60", "MEMBERS-9", "MEMBERS-8", harm=Harm.LIVENESS, capabilities=CAPS)
+@case("J-60", "MEMBERS-9", "MEMBERS-8", level=Level.RAFT, harm=Harm.LIVENESS, capabilities=CAPS)
 async def server_is_added(env: CaseEnv) -> None:
     """A new server catches up as a newcomer, then becomes a voter through joint consensus.
 
@@ -67,6 +67,77 @@ async def server_is_added(env: CaseEnv) -> None:
     await expect_configuration(scripted, n2, 3, "n1 n2 n3 n4", outgoing="n1 n2 n3")
     await expect_configuration(scripted, n2, 4, "n1 n2 n3 n4")
     await expect_result(client, id, "done")
+
+
+@case("J-78", "MEMBERS-8", "MEMBERS-3", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+async def removal_needs_the_old_majority(env: CaseEnv) -> None:
+    """A leader removes servers through a joint configuration, which a majority of the old voters must store.
+
+    given: n1 leads n2 and n3, which answer, but store no further entries
+    when: a client asks n1 to remove both. Later, n2 stores all entries
+    expect: entry 2 with the voter n1 and the outgoing servers n1, n2 and n3, which is not committed until n2
+        has it; then entry 3 with the voter n1, and the result `done`
+    why: n2 and n3 do not know of the change, and could elect a leader that overwrites what n1 commits alone
+    """
+    scripted, n2, _ = await start_as_leader(env)
+    client = await scripted.client()
+    id = client.send_change(remove=["n2", "n3"], seconds=env.timeout)
+    await expect_no_commit(scripted, n2, 2, "because only n1 has it, out of the old voters n1, n2 and n3")
+    await expect_configuration(scripted, n2, 2, "n1", outgoing="n1 n2 n3")
+    await expect_no_commit(scripted, n2, 2, "because only n1 has it, out of the old voters n1, n2 and n3")
+    n2.stored = ALL_ENTRIES
+    await expect_result(client, id, "done")
+
+
+@case("J-79", "MEMBERS-3", "MEMBERS-7", "MEMBERS-8", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+async def leaving_server_does_not_count_as_a_new_voter(env: CaseEnv) -> None:
+    """A leader needs a majority of the new voters for both steps of a change, and reports it only then.
+
+    given: n1 leads n2 and n3. n3 stores all entries, and n2 only those that the case allows
+    when: a client asks n1 to remove n3. n2 stores entry 2, and later entry 3
+    expect: neither entry is committed before n2 has it. Entry 3 follows the commit of entry 2, and the result
+        `done` follows that of entry 3
+    why: once n3 is gone, an entry that only n1 and n3 have is on no majority
+    """
+    scripted, n2, n3 = await start_as_leader(env)
+    n3.stored = ALL_ENTRIES
+    client = await scripted.client()
+    id = client.send_change(remove=["n3"], seconds=env.timeout)
+    for index in (2, 3):
+        await wait_for_entry(scripted, n2, index)
+        await expect_no_commit(scripted, n2, index, "because only n1 has it, out of the new voters n1 and n2")
+        await expect_no_entry(scripted, n2, index + 1, f"while entry {index} is not committed (MEMBERS-7)")
+        await client.connection.ping()
+        with blaming("MEMBERS-7"):
+            client.connection.inbox.expect_none("ASK_RES", id=id)
+        n2.stored = index
+    await expect_result(client, id, "done")
+
+
+@case("J-80", "MEMBERS-10", "MEMBERS-3", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+async def leader_that_removes_itself_does_not_count(env: CaseEnv) -> None:
+    """A leader that removes itself does not count itself among the new voters, and then steps down.
+
+    given: n1 leads n2 and n3. n2 stores all entries, and n3 only those that the case allows
+    when: a client asks n1 to remove n1. n3 stores entry 2, and later all entries
+    expect: neither entry 2 nor entry 3 is committed before n3 has it. Then n1 stops serving clients
+    why: an entry that only n1 and n2 have is on no majority of the new voters
+    """
+    scripted, n2, n3 = await start_as_leader(env)
+    n2.stored = ALL_ENTRIES
+    (await scripted.client()).send_change(remove=["n1"], seconds=env.timeout)
+    for index in (2, 3):
+        await wait_for_entry(scripted, n2, index)
+        await expect_no_commit(scripted, n3, index, "because only n2 has it, out of the new voters n2 and n3")
+        n3.stored = index
+    n3.stored = ALL_ENTRIES
+    client = await scripted.client()
+    deadline = env.trace.now() + env.timeout
+    while (answer := await client.kv("get", "k")).get("code") != "not_leader":
+        if env.trace.now() > deadline:
+            expected = "n1 to transfer leadership or become a follower (MEMBERS-10)"
+            raise ExpectationFailed(expected, f"$kv still answers {answer!r}", seconds=env.timeout)
+        await client.sleep(0.05)
 
 
 @case("J-61", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS)
@@ -226,7 +297,7 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
     await expect_result(client, id, "done")
 
 
-@case("J-65", "MEMBERS-7", capabilities=CAPS)
+@case("J-65", "MEMBERS-7", level=Level.RAFT, capabilities=CAPS)
 async def one_change_at_a_time(env: CaseEnv) -> None:
     """A leader runs only one membership change at a time.
 

@@ -13,6 +13,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import has_io_uring
 from conformance.harness.node.power_cut import complete, moment, power_cuts, restore, tracing
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
+from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.trace.record import Marked
 
@@ -28,6 +29,7 @@ SNAPSHOT_TERM: Final = 2
     "SNAP-14",
     "SNAP-4",
     "PERSIST-7",
+    level=Level.RAFT,
     layer=Layer.DISK,
     harm=Harm.DURABILITY,
     capabilities=INSPECTION,

@@ -9,26 +9,51 @@ from zlib import crc32
 from conformance.case import Harm, case
 from conformance.cases.common.compaction import (
     check_chunk,
+    compact,
+    confirm_snapshot,
     next_chunk,
-    receive_snapshot,
+    read_snapshot,
     start_compacted_leader,
 )
 from conformance.cases.common.leaders import reset_dialed_connections
-from conformance.cases.common.snapshots import install_snapshot
-from conformance.cases.common.steps import INSPECTION, commit_put, follow_n2, wait_for_entry
+from conformance.cases.common.membership import expect_no_commit, wait_for_leader_commit
+from conformance.cases.common.snapshots import (
+    expect_entry,
+    expect_state,
+    install_snapshot,
+    last_of,
+    snapshot_of,
+)
+from conformance.cases.common.steps import (
+    INSPECTION,
+    commit_put,
+    follow_n2,
+    is_uncertain,
+    start_as_leader,
+    state_bytes,
+    wait_for_entry,
+)
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
+from conformance.harness.peer.answers import checked_kv_answer
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
-from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
+from conformance.harness.peer.scripted_cluster import (
+    CAMPAIGN_REQUESTS,
+    LATER_TERM,
+    LEADER_MS,
+    ScriptedCluster,
+    command,
+    entries,
+)
 from conformance.harness.timeout import input_timeout
 from conformance.levels import Level
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, blaming
 from conformance.wire.message import Entry
-from conformance.wire.value import pack
+from conformance.wire.value import value_in
 
 
-@case("S-15", "SNAP-9", "SNAP-4", harm=Harm.DURABILITY, capabilities=INSPECTION)
+@case("S-15", "SNAP-9", "SNAP-4", "PERSIST-1", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION)
 async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     """A server keeps the newer snapshot if it installs one while still saving an older one of its own.
 
@@ -45,28 +70,30 @@ async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     await client.connection.ping()
     await install_snapshot(scripted, n2, (20, 1))
     await client.connection.receive("ASK_RES", id=own)
+    await expect_entry(scripted, n2, (20, 1))
     await scripted.applied(20)
     await scripted.expect_status(snapshot_index=20)
     await scripted.restart()
+    await expect_entry(scripted, n2, (20, 1))
     await scripted.expect_status(snapshot_index=20)
 
 
-@case("S-10", "SNAP-8", "FORM-6", "SNAP-2", harm=Harm.LIVENESS, capabilities=INSPECTION)
+@case("S-10", "SNAP-8", "SNAP-2", "SNAP-9", level=Level.RAFT, harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     """If a follower's next entry was compacted, the leader sends its snapshot and then the later entries.
 
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
     when: n2 reconnects, refuses any AppendEntries that would leave a gap, and accepts the snapshot
-    expect: INSTALL_SNAPSHOT_REQ up to 5 with the member list, the cluster id and the right size and checksum;
-        then AppendEntries after 5
+    expect: INSTALL_SNAPSHOT_REQ up to 5 with the state at that index; then AppendEntries after 5
     why: otherwise n2 never catches up
     """
     scripted, client = await start_compacted_leader(env)
     n2, n3 = scripted.peers
-    data = await receive_snapshot(scripted, n2, 5)
-    if data != pack([[f"k{index}", index] for index in range(2, 6)]):
-        raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
-    n2.stored = 5
+    n2.stored = 1
+    chunk, data = await read_snapshot(n2)
+    chunk.expect(last_included_index=5)
+    _check_snapshot(scripted, chunk, data)
+    confirm_snapshot(n2, chunk)
     n2.acks_heartbeats = True
     received = await n2.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=5)
     received.expect(prev_log_term=scripted.term)
@@ -74,13 +101,82 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     n2.acknowledge(await wait_for_entry(scripted, n2, 6))
 
 
-@case("S-57", "SNAP-8", "TERM-1", harm=Harm.LIVENESS, capabilities=INSPECTION)
+def _check_snapshot(scripted: ScriptedCluster, chunk: Received, data: bytes) -> None:
+    """Require a snapshot of `start_compacted_leader` to have the term and the state of its last index."""
+    last = chunk["last_included_index"]
+    with blaming("SNAP-9"):
+        chunk.expect(last_included_term=scripted.term)
+    if data != state_bytes({f"k{index}": index for index in range(2, last + 1)}):
+        raise chunk.failure(
+            f"a snapshot of k2 to k{last}, the state after entry {last} (SNAP-9)", data[:80].hex()
+        )
+
+
+@case("S-76", "SNAP-8", "SNAP-9", "COMMIT-1", level=Level.RAFT, capabilities=INSPECTION)
+async def installed_snapshot_acknowledges_no_later_entry(env: CaseEnv) -> None:
+    """A leader's snapshot holds only the entries up to its index, and a follower that has it has no later one.
+
+    given: n1 leads, has compacted the entries up to 5, and has applied entry 6. Only n1 has entry 7. n2 has
+        only entry 1
+    when: n2 receives a snapshot. n1 compacts its log again, and n2 confirms the snapshot twice
+    expect: the snapshot has the state at its index. Entry 7 is not committed until n3 has it
+    why: n2 and n3 could elect a leader without entry 7
+    hint: set the match index to the last index of the snapshot that was sent
+    """
+    scripted, client = await start_compacted_leader(env)
+    n2, n3 = scripted.peers
+    await commit_put(scripted, client, n3, 6)
+    client.send_ask("$kv", {"op": "put", "key": "k7", "value": 7})
+    await wait_for_entry(scripted, n3, 7)
+    n2.stored = 1
+    chunk, data = await read_snapshot(n2)
+    _check_snapshot(scripted, chunk, data)
+    await compact(await scripted.client())
+    for _ in range(2):
+        confirm_snapshot(n2, chunk)
+    await expect_no_commit(scripted, n3, 7, "because only n1 has it")
+    n3.stored = 7
+    await wait_for_leader_commit(n3, 7)
+
+
+@case("S-77", "SNAP-6", "TERM-1", "COMMIT-3", "COMMIT-4", level=Level.RAFT, capabilities=INSPECTION)
+async def leader_installs_the_snapshot_of_its_successor(env: CaseEnv) -> None:
+    """A leader that receives a later leader's snapshot follows it, and tells its clients nothing false.
+
+    given: n1 leads, and has the uncommitted commands of two clients at the indexes 2 and 3
+    when: n3, a later leader, sends a snapshot up to index 4 that holds only the first command
+    expect: n1 has the snapshot's state. It reports neither that the first command failed, nor that the second
+        one succeeded
+    why: a snapshot does not say which commands it holds
+    """
+    scripted, n2, n3 = await start_as_leader(env)
+    client = await scripted.client()
+    log = entries(scripted.term, scripted.term)
+    ids: list[int] = []
+    for index, entry in enumerate(log, 2):
+        ids.append(client.send_ask("$kv", value_in(entry.data)))
+        await wait_for_entry(scripted, n2, index)
+    scripted.term = LATER_TERM
+    log[1:] = entries(LATER_TERM, LATER_TERM, first=3)
+    await install_snapshot(scripted, n3, last_of(log), snapshot_of(log))
+    await scripted.applied(4)
+    await expect_state(scripted, log)
+    await client.connection.ping()
+    for reply in client.connection.inbox.all:
+        if reply.kind != "ASK_RES" or reply.get("code") is not None:
+            continue
+        answer = checked_kv_answer(reply.get("value"))
+        if not is_uncertain(answer) and answer["ok"] != (reply["id"] == ids[0]):
+            raise reply.failure("the true outcome of the command, or an uncertain one (COMMIT-4)", repr(answer))
+
+
+@case("S-57", "SNAP-8", "TERM-1", level=Level.RAFT, harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> None:
     """A leader continues its heartbeats while it sends a snapshot, and steps down for a higher term.
 
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
     when: n2 gets the first INSTALL_SNAPSHOT_REQ. After three heartbeats, it answers with term 50
-    expect: the heartbeats; then PRE_VOTE_REQUEST in term 50
+    expect: the heartbeats; then a campaign in term 50 or later
     why: without heartbeats, n2 deposes the leader that is helping it catch up. Ignoring the higher term
         leaves two leaders
     """
@@ -90,7 +186,9 @@ async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> 
     for _ in range(3):
         await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, term=50, last_included_index=5, offset=0, installed=False)
-    await n2.requests.receive("PRE_VOTE_REQUEST", term=50)
+    await n2.requests.receive(
+        *CAMPAIGN_REQUESTS, where=lambda request: request["term"] >= 50, that="is of term 50 or later"
+    )
 
 
 @case("S-53", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)

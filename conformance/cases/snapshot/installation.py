@@ -8,7 +8,15 @@ from conformance._protocol import CHUNK_BYTES_MAX
 from conformance.case import Harm, case
 from conformance.cases.common.cluster_ids import expect_announced, wait_for_pre_vote
 from conformance.cases.common.formation import vote_in_formation
-from conformance.cases.common.snapshots import CAPS, STATE, expect_values, install_snapshot, snapshot_chunk
+from conformance.cases.common.snapshots import (
+    CAPS,
+    STATE,
+    expect_entry,
+    expect_no_entry,
+    expect_values,
+    install_snapshot,
+    snapshot_chunk,
+)
 from conformance.cases.common.steps import INSPECTION, follow_n2, start_and_connect_n1, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
@@ -17,7 +25,7 @@ from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 
 
-@case("S-01", "SNAP-1", "TERM-2", capabilities=CAPS)
+@case("S-01", "SNAP-1", "TERM-2", "PERSIST-1", level=Level.RAFT, capabilities=CAPS)
 async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     """A snapshot from the leader of an older term has no effect.
 
@@ -29,14 +37,15 @@ async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env, entries(5))
     await scripted.restart()
-    (await n3.ask(snapshot_chunk(scripted, n3, (9, 4), term=4))).expect(term=5, installed=False)
-    (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
+    refusal = await n3.ask(snapshot_chunk(scripted, n3, (9, 4), term=4))
+    await expect_entry(scripted, n2, (2, 5))
+    refusal.expect(term=5, installed=False)
     (await n2.ask(snapshot_chunk(scripted, n2, (12, 5), end=4))).expect(offset=4, installed=False)
     (await n2.ask(snapshot_chunk(scripted, n2, (7, 3), term=3))).expect(term=5, installed=False)
     (await n2.ask(snapshot_chunk(scripted, n2, (12, 5), offset=4))).expect(installed=True)
 
 
-@case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", capabilities=INSPECTION)
+@case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", level=Level.RAFT, capabilities=INSPECTION)
 async def snapshot_replaces_an_empty_state(env: CaseEnv) -> None:
     """A follower that is far behind gets the state of the snapshot, and then the entries after it.
 
@@ -97,21 +106,23 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
         await (await scripted.client()).raft("snapshot")
 
 
-@case("S-04", "SNAP-5", "APPEND-2", capabilities=CAPS)
+@case("S-04", "SNAP-5", "APPEND-2", "PERSIST-1", level=Level.RAFT, capabilities=CAPS)
 async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     """A follower whose log contains the snapshot's last entry keeps the entries after it.
 
     given: n1, a follower, has entries up to (5, 1) and then (6, 2). Only entry 1 is committed
     when: n2 sends a snapshot up to (4, 1)
-    expect: installed true; entries 5 and 6 are still there
+    expect: installed true; entries 5 and 6 are still there, even after a restart
     why: the leader may already have counted them as replicated (Raft Figure 13, step 6)
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 2))
     await install_snapshot(scripted, n2, (4, 1))
-    (await n2.ask(n2.append(2, (6, 2)))).expect(success=True, match_index=6)
+    await expect_entry(scripted, n2, (6, 2))
+    await scripted.restart()
+    await expect_entry(scripted, n2, (6, 2))
 
 
-@case("S-05", "SNAP-6", "APPEND-2", capabilities=CAPS)
+@case("S-05", "SNAP-6", "APPEND-2", level=Level.RAFT, capabilities=CAPS)
 async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     """A follower discards its entire log if it conflicts with the snapshot's last entry.
 
@@ -126,13 +137,13 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     await install_snapshot(scripted, n3, (4, 2))
     for restarts in (True, False):
         for prev in (5, 6):
-            (await n3.ask(n3.append(2, (prev, 1)))).expect(success=False)
+            await expect_no_entry(scripted, n3, (prev, 1))
         if restarts:
             await scripted.restart()
     await scripted.replicate(n3, (4, 2), entries(2, first=5))
 
 
-@case("S-06", "SNAP-2", "SNAP-4", capabilities=CAPS)
+@case("S-06", "SNAP-2", "SNAP-4", "APPEND-2", level=Level.RAFT, capabilities=CAPS)
 async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
     """A follower assembles chunks by offset, and installs the snapshot only after the last one.
 
@@ -146,9 +157,10 @@ async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
     for offset in range(0, len(STATE), step):
         end = min(offset + step, len(STATE))
         received = await n2.ask(snapshot_chunk(scripted, n2, (9, 1), offset=offset, end=end))
+        if end < len(STATE):
+            await expect_no_entry(scripted, n2, (9, 1))
         received.expect(installed=end == len(STATE), offset=end)
-        found = await n2.ask(n2.append(1, (9, 1)))
-        found.expect(success=end == len(STATE))
+    await expect_entry(scripted, n2, (9, 1))
 
 
 @case("S-52", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS)
@@ -257,7 +269,9 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     await n3.requests.receive("PRE_VOTE_REQUEST", last_log_index=9)
 
 
-@case("S-17", "SNAP-4", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION)
+@case(
+    "S-17", "SNAP-4", "PERSIST-1", "COMMIT-3", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION
+)
 async def installed_snapshot_survives(env: CaseEnv) -> None:
     """An installed snapshot and the entries after it survive `kill -9`.
 
@@ -271,12 +285,15 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
     await scripted.replicate(n2, (20, 1), [Entry(1, "command", command(key="c", value=3))], commit=21)
     for _ in range(2):
         await scripted.restart()
+        await expect_entry(scripted, n2, (21, 1))
         (await n2.ask(n2.append(1, (21, 1), commit=21))).expect(success=True, match_index=21)
         await scripted.applied(21)
         await expect_values(scripted, a=1, b="two", c=3)
 
 
-@case("S-72", "PERSIST-1", "VOTE-2", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90)
+@case(
+    "S-72", "PERSIST-1", "VOTE-2", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90
+)
 async def vote_survives_compaction(env: CaseEnv) -> None:
     """A vote survives the compaction of a long log written after it.
 

@@ -68,6 +68,8 @@ class ClusterView:
         self._founders: dict[Key, tuple[Server, ...]] = {}
         self._by_id: dict[bytes, tuple[Server, ...]] = {}
         self._configurations: dict[Key, Configurations] = {}
+        self._in_office: dict[tuple[Key, int], Configurations] = {}
+        """The configurations that may be in force at a candidate or leader, by server and term."""
         self._member_ids: set[str] = set()
         """The ids of all nodes that appear in any configuration."""
 
@@ -96,7 +98,9 @@ class ClusterView:
     def electorates(self, leader: LeaderTerm) -> list[Configuration]:
         """Return every configuration that a candidate or leader may currently be using."""
         committed = self.known_by(leader.key).best
-        return self._configurations_of(leader.key).possible(committed)
+        in_office = self._in_office.get((leader.key, leader.term))
+        narrowed = in_office.possible(committed) if in_office is not None else []
+        return narrowed or self._configurations_of(leader.key).possible(committed)
 
     def is_elected(self, leader: LeaderTerm, votes: set[Server]) -> bool:
         """Return whether `votes` elect the candidate in any configuration that it may be using.
@@ -115,6 +119,7 @@ class ClusterView:
     def learn(self, seen: Observed) -> None:
         """Update the cluster state from the next Raft message."""
         self._learn(seen)
+        trim(self._in_office, SERVERS_MAX)  # Without an entry, `electorates` only allows more.
         has_forgotten = trim(self.known, SERVERS_MAX) | trim(self._configurations, SERVERS_MAX)
         if has_forgotten | trim(self._founders, SERVERS_MAX) | trim(self._by_id, SERVERS_MAX):
             self.attribution.complete = False  # An evicted server may know of a commit.
@@ -148,7 +153,25 @@ class ClusterView:
             leader.asked_record = seen.index
             self._founders.setdefault(leader.key, leader.members)
             if leader.key not in self._configurations:
-                self._place(leader.key, 0, 0, Configuration(b"", leader.members))
+                self._place(leader.key, 0, 0, Configuration(b"", leader.members), seen.index)
+            if seen.is_under_test and not leader.formation and leader.led_record is None:
+                self._narrow(leader, leader.last)
+        elif leader.last != Position(ask["last_log_term"], ask["last_log_index"]):
+            # The server's disk was restored, and it campaigns in this term again with another log.
+            self._in_office.pop((leader.key, leader.term), None)
+
+    def _narrow(self, candidate: LeaderTerm, last: Position) -> None:
+        """Record the configurations that can be in force in a candidate's log, which ends at `last`."""
+        logs = [
+            other.terms
+            for other in self.leader_terms
+            if other.key == candidate.key or candidate.name in other.sent
+            if not other.is_unreliable and (run := other.terms.run_at(last.index)) and run.term == last.term
+        ]
+        in_log = self._configurations_of(candidate.key).in_log(last, logs)
+        # A sole voter changes the configuration before it sends anything, so its election cannot be told apart.
+        if not any(is_quorum(each, {candidate.server}) for each in in_log.possible(ANY_INDEX)):
+            self._in_office[candidate.key, candidate.term] = in_log
 
     def _append(self, seen: Observed) -> None:
         request = seen.message
@@ -183,7 +206,7 @@ class ClusterView:
         if index:
             self._add_run(leader, Run(index, index, term, seen.index, seen.index))
         for party in (seen.sender, seen.receiver):
-            self._place(party.key, index, term, configuration)
+            self._place(party.key, index, term, configuration, seen.index)
         self.known_by(seen.receiver.key).learn(index, seen.index)
 
     def _leads(self, seen: Observed) -> LeaderTerm:
@@ -215,12 +238,17 @@ class ClusterView:
             configuration = decode_configuration(entry.data)
         except PayloadError:
             return
+        term = entry.term
         for party in (seen.sender, seen.receiver):
-            self._place(party.key, index, entry.term, configuration)
+            self._place(party.key, index, term, configuration, seen.index)
+        self._configurations_of(seen.sender.key).add_stored(index, term, configuration)
+        if (in_office := self._in_office.get((seen.sender.key, seen.term))) is not None:
+            in_office.add_stored(index, term, configuration)
+            in_office.drop_replaced()
         self._commit(self.leader_terms.of(seen.sender.key, seen.term), seen.index)
 
-    def _place(self, key: Key, index: int, term: int, configuration: Configuration) -> None:
-        self._configurations_of(key).add(index, term, configuration)
+    def _place(self, key: Key, index: int, term: int, configuration: Configuration, record: int) -> None:
+        self._configurations_of(key).offer(index, term, configuration, record)
         _, *lists = configuration
         self._member_ids.update(server.node_id for servers in lists for server in servers)
 
@@ -269,6 +297,8 @@ class ClusterView:
         if before < index <= leader.sent.get(seen.sender.node, 0) and not seen.is_lost:
             leader.matches[seen.sender.server] = index, seen.index
             self._commit(leader, seen.index)
+        if seen.asked is not None:
+            self._configurations_of(seen.sender.key).acknowledge(seen.asked.index, index)
         if seen.kind == "APPEND_ENTRIES_RES" and seen.asked is not None:
             index = min(index, seen.asked.message["leader_commit"])
         self._configurations_of(seen.sender.key).settle(index, leader.terms)
