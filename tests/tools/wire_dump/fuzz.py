@@ -118,9 +118,9 @@ def _lower_limits() -> Generator[None]:
 
 def _read_further(rng: random.Random, events: list[Event]) -> None:
     wanted = parse(rng.choice(_EXPRESSIONS[:-1]))
-    totals = Totals()
+    totals = Totals(wanted)
     checker = Checker(complete=rng.random() < 0.5)
-    for event in events:
+    for event in totals.pair(events):
         wanted(event)
         totals.add(event)
     totals.finish()

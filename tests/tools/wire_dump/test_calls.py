@@ -170,6 +170,142 @@ def test_oldest_call_counts_as_unanswered_if_too_many_are_in_flight(
     assert calls(tool, tcp.file()) == [("unanswered",), ("ok",), ("ok",)]
 
 
+def stats(tool: Tool, capture: object, *options: object) -> tuple[dict[str, int], int]:
+    """Return the number of latencies in each row, and the number of unanswered calls."""
+    found = json.loads(tool("stats", capture, "-o", "json", *options).out)
+    return {name: row["count"] for name, row in found["latencies"].items()}, found["unanswered"]
+
+
+def test_queries_that_differ_only_far_into_their_messages_are_two_calls(tool: Tool) -> None:
+    first, second = (requests("query", [id, "event/a", pack("x" * 500 + str(id)), None]) for id in (1, 2))
+    tcp = TcpBuilder().greet().send(first).send(response(1, "not_executed", b"x"), back=True)
+    capture = tcp.later(5).send(second).send(response(2), back=True).file()
+    assert sorted(calls(tool, capture, fields=("outcome", "seconds"))) == [
+        ("not_executed", 0.001),
+        ("ok", 0.001),
+    ]
+    assert stats(tool, capture) == ({"replicated query": 2}, 0)
+
+
+@pytest.mark.parametrize("pause", [11, 3600])
+def test_numbered_message_is_one_call_however_late_its_retry(tool: Tool, pause: int) -> None:
+    request, refusal, success = RETRIES["message"]
+    tcp = TcpBuilder().greet().send(request(1)).send(refusal, back=True)
+    capture = tcp.later(pause).send(request(2)).send(success, back=True).file()
+    assert calls(tool, capture, "--slower-than", 10, fields=("seconds",)) == [(pause + 0.003,)]
+
+
+@pytest.mark.parametrize("serials", [(1, 2, 3), (1, 1, 1)])
+def test_refused_messages_and_their_retries_count_toward_the_limit(
+    tool: Tool, monkeypatch: pytest.MonkeyPatch, serials: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr(pairing, "IN_FLIGHT_MAX", 2)
+    tcp = TcpBuilder().greet()
+    for id, serial in enumerate(serials):
+        tcp.send(requests("message", sell(id, serial))).send(response(id, "overloaded", b"x"), back=True)
+    tcp.send(requests("message", sell(9, 1))).send(response(9), back=True)
+    assert ("ok", []) in calls(tool, tcp.file(), fields=("outcome", "earlier_attempts"))
+
+
+def test_redaction_does_not_change_how_frames_are_paired(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(append(1, "a")).send(reply(1, value={"outcomes": [None]}), back=True)
+    tcp.send(append(2, "b")).send(reply(2, value={"outcomes": [1]}), back=True)
+    capture = tcp.send(requests("message", sell(3, 1))).send(response(3), back=True).file()
+    assert stats(tool, capture, "--redact", "a.*") == ({"forwarded append": 2, "replicated message": 1}, 0)
+    assert calls(tool, capture, "--redact", "a.*") == [("ok index=1",), ("ok",), ("not_executed",)]
+
+
+@pytest.mark.parametrize("option", ["ticket/a.*", "ticket/a.card", "*.card"])
+def test_redaction_covers_both_hops_of_a_relayed_call_and_its_outcomes(tool: Tool, option: str) -> None:
+    secret = pack(Dataclass("Pay", {"card": "secret"}))
+    frames = [
+        ask(1, "$relay", ["ask", "ticket/a", None, "Pay", secret, secret]),
+        ask(2, "ticket/a", ["client ask", 5, ["Pay", secret, secret]]),
+        reply(1, value=["reply", secret]),
+        reply(2, value=["rejected", "secret", secret]),
+        reply(3, value=["failed", "KeyError", "secret"]),
+    ]
+    for frame in frames:
+        assert b"secret".hex() in tool(frame, "-o", "hex").out
+        for form in ("text", "json", "hex"):
+            hidden = tool(frame, "--redact", option, "-o", form, "--show-payload").out
+            assert hidden and "secret" not in hidden and b"secret".hex() not in hidden
+
+
+def test_redaction_covers_optional_fields(tool: Tool) -> None:
+    frame = ask(1, value=Dataclass("Pay", {"card?": pack("secret"), "payer?": pack({"card": "secret"})}))
+    assert tool(frame, "-o", "hex").out.count(b"secret".hex()) == 2
+    assert b"secret".hex() not in tool(frame, "--redact", "desk.card", "-o", "hex").out
+
+
+def test_redaction_keeps_only_the_status_of_each_attempt(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(requests("message", sell(1, 1)))
+    tcp.send(response(1, "overloaded", b"x"), back=True).send(requests("message", sell(2, 1)))
+    capture = tcp.send(response(2, "failed", b"card 4111 was declined"), back=True).file()
+    assert calls(tool, capture, "--redact", "a.b", fields=("outcome", "earlier_attempts")) == [
+        ("failed «redacted»", [{"dst": "n2", "outcome": "overloaded"}])
+    ]
+    assert "4111" in tool("calls", capture).out
+    assert "4111" not in tool("calls", capture, "--redact", "a.b").out
+
+
+def test_filter_sees_each_request_of_a_batch_alone(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(append(1, "A", "B")).send(reply(1, value={"outcomes": [1, 2]}), back=True)
+    tcp.send(requests("message", sell(2, 1), [3, 2, 0, "event/a", pack({"seats": 9}), None, None]))
+    capture = tcp.send(response(2), back=True).file()
+    for expression, expected in (
+        ('command == "A"', "ok index=1"),
+        ('command != "A"', "ok index=2"),
+        ("message.seats == 2", "ok"),
+        ("requests.serial == 2", "unanswered"),
+    ):
+        assert calls(tool, capture, "-f", expression) == [(expected,)], expression
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        'responses.status == "rejected"',
+        'not responses.status == "ok"',
+        'actor == "desk" or code',
+        "type == ANS",
+        'kind == "RESPONSES"',
+        "error",
+        "term > 1",
+    ],
+)
+def test_calls_refuses_a_filter_on_what_no_request_has(tool: Tool, expression: str) -> None:
+    result = tool("calls", ask(1), "-f", expression)
+    assert (result.status, result.out) == (64, "")
+    assert "to select by outcome, pipe the output to grep" in result.err
+
+
+def test_stats_finds_the_responses_that_its_options_do_not_select(tool: Tool) -> None:
+    slow = DATA / "slow.pcap.gz"
+    rows, unanswered = stats(tool, slow, "-f", 'actor == "event/jazz"')
+    assert (rows["replicated message"], unanswered) == (4, 0)
+    assert stats(tool, slow, "-f", "command.cents == 451")[0]["forwarded append"] == 1
+    capture = TcpBuilder().greet().send(ask(1)).send(ask(2)).later(1).send(reply(1), back=True).file()
+    assert stats(tool, capture, "-f", "type == ASK and id == 1") == ({"ASK_REQ → ASK_RES": 1}, 0)
+    assert stats(tool, capture, "--until", 0.5) == ({"ASK_REQ → ASK_RES": 1}, 1)
+    assert stats(tool, capture, "--since", 0.5) == ({}, 0)
+    assert stats(tool, capture, "-f", "type == ASK", "-c", 1) == ({}, 0)
+
+
+@pytest.mark.parametrize("outcomes", [[5], [], [5, 6, 7, 8], 5, [True, -1, "x"]])
+def test_append_without_a_valid_outcome_for_each_command_is_malformed(tool: Tool, outcomes: object) -> None:
+    tcp = TcpBuilder().greet().send(append(1, "a", "b", "c"))
+    assert (
+        calls(tool, tcp.send(reply(1, value={"outcomes": outcomes}), back=True).file()) == [("malformed",)] * 3
+    )
+
+
+def test_rows_line_up_with_the_heading(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(ask(1)).send(ask(2, "a" * 30)).send(ask(3, "b" * 52)).send(ask(4))
+    heading, *rows = tool("calls", tcp.file()).lines
+    assert [row.index("unanswered") for row in rows] == [heading.index("outcome")] * 4
+
+
 def test_calls_warns_of_gaps_and_escapes_control_characters(tool: Tool) -> None:
     tcp = TcpBuilder().greet().send(ask(1, value=["\x1b[2J"])).send(reply(1), back=True, captured=9)
     result = tool("calls", tcp.file())

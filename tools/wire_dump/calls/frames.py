@@ -7,11 +7,11 @@ from typing import Any, Final, NamedTuple
 
 from conformance import _protocol as p
 from conformance.wire.batch import Command
-from conformance.wire.describe import forwarded_commands, value_text
+from conformance.wire.describe import forwarded_commands
 from conformance.wire.extension import Dataclass, EnumMember, NamedMember
 from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict
-from wire_dump.read.requests import Item, decode_items, decode_value
+from wire_dump.read.requests import Item, decode_items, decode_value, encoded_request, split_requests
 
 RETRIED: Final = ("not_executed", "overloaded", "uncertain", "early")
 """The statuses after which a client sends a request to a replicated actor again (SESSION-3)."""
@@ -53,30 +53,41 @@ class Response(NamedTuple):
     """What a response says, as far as that is known without its request."""
 
     outcome: Outcome
-    own_outcomes: tuple[Outcome, ...] = ()
-    """What the reply means if it comes from a built-in actor: one outcome, or one for each command."""
+    own_outcome: Outcome | None = None
+    """What the reply means for the whole request if it comes from a built-in actor."""
+    command_outcomes: tuple[Outcome, ...] = ()
+    """What the reply means for each command if it answers a forwarded append."""
 
-    def outcome_of(self, request: Request, position: int) -> Outcome:
-        """Return the outcome of one of the requests that share this response."""
-        if not (request.has_own_outcome and self.own_outcomes):
-            return self.outcome
-        return self.own_outcomes[min(position, len(self.own_outcomes) - 1)]
+    def outcome_of(self, request: Request, position: int, count: int) -> Outcome:
+        """Return the outcome of the request at `position` among the `count` that share this response."""
+        if request.has_own_outcome and self.own_outcome is not None:
+            return self.own_outcome
+        if request.kind == "append" and self.outcome == _OK:
+            # With too few or too many outcomes, nobody can tell which belongs to which command.
+            return self.command_outcomes[position] if len(self.command_outcomes) == count else _MALFORMED
+        return self.outcome
 
 
 _OK: Final = Outcome("ok")
+_MALFORMED: Final = Outcome("malformed")
 
 
-def requests_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId, list[Request]]]:
-    """Yield the requests in a frame, by the response that they expect. Forwarded commands share one."""
+def requests_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId, list[tuple[Request, Message]]]]:
+    """Yield the requests in a frame, by the response that they expect. Forwarded commands share one.
+
+    Each request comes with its own part of the message.
+    """
     if frame_type == p.REQUESTS:
-        for item in decode_items(message):
-            yield (p.RESPONSES, item["id"]), [_replicated_request(item)]
+        for part in split_requests(message):
+            for item in decode_items(part):
+                yield (p.RESPONSES, item["id"]), [(_replicated_request(item, encoded_request(part)), part)]
     elif frame_type == p.ASK_REQ:
-        yield (p.ASK_RES, message["id"]), list(map(_append, forwarded_commands(message))) or [_ask(message)]
+        requests = list(map(_append, forwarded_commands(message))) or [_ask(message)]
+        yield (p.ASK_RES, message["id"]), list(zip(requests, split_requests(message), strict=True))
     elif frame_type in p.REPLIES and not message.get("pong"):
         reply = p.REPLIES[frame_type]
         group = "PING" if frame_type == p.PING else f"{p.TYPE_NAMES[frame_type]} → {p.TYPE_NAMES[reply]}"
-        yield (reply, message.get("seq", message.get("id"))), [Request("", group)]
+        yield (reply, message.get("seq", message.get("id"))), [(Request("", group), message)]
 
 
 def responses_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId, Response]]:
@@ -90,17 +101,18 @@ def responses_in(frame_type: int, message: Message) -> Iterator[tuple[RequestId,
         yield (frame_type, message.get("seq", message.get("id"))), Response(_OK)
 
 
-def _replicated_request(item: Item) -> Request:
+def _replicated_request(item: Item, encoded: Item) -> Request:
     kind = item["kind"]
     address = item.get("address", item.get("name"))
     actor = address if isinstance(address, str) else ""
     is_numbered = isinstance(item["session"], bytes) and isinstance(item.get("serial"), int)
     is_long_poll = item.get("known") is not None or item.get("up_to_date") is True
-    identity: Hashable
+    content = encoded.get("message", encoded.get("token"))
+    identity: Hashable = None
     if is_numbered:
         identity = (item["session"], item["serial"])
-    else:
-        identity = None if is_long_poll else (kind, actor, value_text(item.get("message")))
+    elif not is_long_poll and isinstance(content, bytes | int | None):
+        identity = (kind, actor, hash(content))
     return Request(
         kind,
         f"replicated {kind}" + " (long poll)" * is_long_poll,
@@ -171,13 +183,13 @@ def _answer(message: Message) -> Response:
         return Response(_failure(message["code"], message.get("error_type", "")))
     match message.get("value"):
         case {"outcomes": [*outcomes]}:
-            return Response(_OK, tuple(map(_command_outcome, outcomes)))
+            return Response(_OK, command_outcomes=tuple(map(_command_outcome, outcomes)))
         case {"code": str(code)}:  # READ-5
-            return Response(_OK, (_failure(code, is_final=code != "not_executed"),))
+            return Response(_OK, _failure(code, is_final=code != "not_executed"))
         case ["rejected", str(), bytes(error)]:  # SHARD-8
-            return Response(_OK, (_failure("rejected", _type_name(decode_value(error))),))
+            return Response(_OK, _failure("rejected", _type_name(decode_value(error))))
         case ["failed" | "error" as status, str(reason), *_]:
-            return Response(_OK, (_failure(status, reason),))
+            return Response(_OK, _failure(status, reason))
         case _:
             return Response(_OK)
 
@@ -185,11 +197,11 @@ def _answer(message: Message) -> Response:
 def _command_outcome(outcome: Any) -> Outcome:
     """Interpret the leader's answer for one forwarded command (COMMIT-12)."""
     match outcome:
-        case int(index) if index.bit_length() <= 64:
+        case int(index) if 0 <= index < 1 << 64 and not isinstance(index, bool):
             return Outcome(f"ok index={index}")
         case None:
             return Outcome("not_executed", is_final=False)
         case {"code": str(code)}:
             return _failure(code)
         case _:
-            return Outcome("malformed")
+            return _MALFORMED

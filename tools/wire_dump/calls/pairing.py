@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 from conformance import _protocol as p
 from conformance.trace.record import Closed
+from conformance.wire.message import Message
 from conformance.wire.problem import PayloadError
 from wire_dump.calls.frames import Request, RequestId, Response, requests_in, responses_in
 from wire_dump.read.events import Event, FrameEvent
 
 IN_FLIGHT_MAX: Final = 65_536
-"""The maximum number of unfinished calls to track. Beyond it, the oldest counts as unanswered."""
+"""The maximum number of attempts to track for unfinished calls. Beyond it, the oldest call ends as it is."""
 RETRY_SECONDS: Final = 10.0
-"""How long after a refusal or a lost connection an equal request counts as a retry."""
+"""How long after a refusal or a lost connection an equal request counts as a retry, if it has no number."""
 UNANSWERED: Final = "unanswered"
 DISCONNECTED: Final = "connection closed"
 
@@ -35,7 +36,7 @@ class Call:
     frame: int
     """The number of the frame with the first attempt."""
     is_wanted: bool = False
-    """Whether the frame of any attempt matches the tracker's filter."""
+    """Whether the request of any attempt matches the tracker's filter."""
     end: float = 0.0
     outcome: str = UNANSWERED
     earlier_attempts: list[tuple[str | None, str]] = field(default_factory=list[tuple[str | None, str]])
@@ -62,6 +63,11 @@ class Call:
         """What a retry has in common with the call. A session's sequence number needs no caller's name."""
         return (None if self.request.is_numbered else self.caller), self.request.identity
 
+    def is_selected(self, since: float | None, until: float | None) -> bool:
+        """Return whether the call matches the filter and starts in a time range. None means no limit."""
+        is_within = (since is None or self.start >= since) and (until is None or self.start <= until)
+        return self.is_wanted and is_within
+
 
 class CallTracker:
     """Pairs the requests and responses of an input in bounded memory, and yields each call when it ends."""
@@ -70,12 +76,14 @@ class CallTracker:
         self._wanted = wanted
         self._now = 0.0
         self._unfinished: OrderedDict[Call, None] = OrderedDict()
-        self._in_flight: dict[int, dict[_Key, dict[Call, int]]] = {}
-        """The calls that wait for each response, with their positions in the request, by connection."""
+        self._attempts = 0
+        """The number of attempts of the unfinished calls."""
+        self._in_flight: dict[int, dict[_Key, dict[Call, tuple[int, int]]]] = {}
+        """The calls that wait for each response, by connection, each with its position and the batch's size."""
         self._retryable: dict[Hashable, OrderedDict[Call, None]] = {}
         """The calls that a request with each identity would continue, oldest first."""
         self._interrupted: OrderedDict[Call, None] = OrderedDict()
-        """The calls that were refused or lost their connection, and have not been retried, oldest first."""
+        """The unnumbered calls that were refused or lost their connection, and await a retry, oldest first."""
         self._early: OrderedDict[_Key, tuple[float, Response]] = OrderedDict()
         """The responses whose requests may yet be read, because they wait behind a gap."""
 
@@ -91,14 +99,16 @@ class CallTracker:
                 yield from self._on_requests(event, (event.connection, event.source, id), requests)
             for id, response in responses_in(event.frame.type, message):
                 yield from self._on_response((event.connection, event.target, id), event.time, response)
-        while len(self._unfinished) > IN_FLIGHT_MAX:
+        while self._attempts > IN_FLIGHT_MAX:
             yield self._finish(next(iter(self._unfinished)))
 
     def finish(self) -> Iterator[Call]:
         """Yield the calls that are unfinished at the end of the input."""
         yield from map(self._finish, list(self._unfinished))
 
-    def _on_requests(self, event: FrameEvent, key: _Key, requests: list[Request]) -> Iterator[Call]:
+    def _on_requests(
+        self, event: FrameEvent, key: _Key, requests: list[tuple[Request, Message]]
+    ) -> Iterator[Call]:
         _, _, (response_type, _) = key
         earlier = self._in_flight.get(event.connection, {}).get(key, {})
         if response_type == p.PING:
@@ -111,7 +121,14 @@ class CallTracker:
                 self._finish(call)  # its pong may only be missing from the capture
         elif earlier:
             return  # a duplicate, such as the suite's proxy makes
-        calls = {self._attempt(event, key, request): position for position, request in enumerate(requests)}
+        calls: dict[Call, tuple[int, int]] = {}
+        for position, (request, part) in enumerate(requests):
+            call = self._attempt(event, key, request)
+            calls[call] = (position, len(requests))
+            # The frame may carry other calls too, and a filter that matches those must not select this one.
+            call.is_wanted |= self._wanted is None or self._wanted(
+                event.narrowed(part, request.actor) if request.kind else event
+            )
         self._in_flight.setdefault(event.connection, {})[key] = calls
         if (early := self._early.pop(key, None)) is not None:
             yield from self._on_response(key, *early)
@@ -129,8 +146,7 @@ class CallTracker:
         # An equal query or command is another call while this one is in flight.
         self._set_retryable(call, is_retryable=request.is_numbered)
         call.keys.append(key)
-        # The frame may also carry requests to other actors, which a filter on `actor` must not select.
-        call.is_wanted |= self._wanted is None or self._wanted(replace(event, actors=(request.actor,)))
+        self._attempts += 1
         return call
 
     def _on_response(self, key: _Key, time: float, response: Response) -> Iterator[Call]:
@@ -140,8 +156,8 @@ class CallTracker:
             if len(self._early) > IN_FLIGHT_MAX:
                 self._early.popitem(last=False)
             return
-        for call, position in list(calls.items()):
-            outcome = response.outcome_of(call.request, position)
+        for call, (position, count) in list(calls.items()):
+            outcome = response.outcome_of(call.request, position, count)
             self._stop_waiting(call, key)
             if outcome.is_final or call.request.identity is None:
                 call.outcome = outcome.text
@@ -160,8 +176,10 @@ class CallTracker:
     def _interrupt(self, call: Call, outcome: str, time: float) -> None:
         call.outcome = outcome
         call.end = time
-        self._interrupted[call] = None
-        self._interrupted.move_to_end(call)
+        # A sequence number identifies a retry however late it comes. Expiry would split the slowest calls.
+        if not call.request.is_numbered:
+            self._interrupted[call] = None
+            self._interrupted.move_to_end(call)
         self._set_retryable(call, is_retryable=True)
 
     def _finish(self, call: Call) -> Call:
@@ -169,6 +187,7 @@ class CallTracker:
         if call.outcome == UNANSWERED:
             call.end = self._now
         del self._unfinished[call]
+        self._attempts -= len(call.keys)
         self._interrupted.pop(call, None)
         self._set_retryable(call, is_retryable=False)
         for key in call.keys:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from math import log
 from typing import Any, Final
@@ -14,7 +14,8 @@ from conformance.wire.problem import PayloadError
 from wire_dump.calls.pairing import Call, CallTracker
 from wire_dump.commands.show import status_of
 from wire_dump.read.events import BadBytes, Event, FrameEvent
-from wire_dump.select.selection import opened
+from wire_dump.select.filters import Filter, parse
+from wire_dump.select.selection import opened, selector
 from wire_dump.terminal import print_lines
 
 PAIRS_MAX: Final = 1024
@@ -25,11 +26,12 @@ _TIME_MIN: Final = 1e-6
 
 def stats(parsed: argparse.Namespace) -> int:
     """Print the input's statistics as tables or JSON, and return the exit status."""
-    with opened(parsed) as (source, counter):
-        totals = Totals()
-        for event in source.events:
+    totals = Totals(None if parsed.filter is None else parse(parsed.filter), parsed.since, parsed.until)
+    with opened(parsed, selects=False) as (source, counter):
+        # Pair first: a filter may drop a call's response, and redaction erases what identifies a call.
+        for event in selector(parsed)(totals.pair(source.events)):
             totals.add(event)
-        totals.finish()
+        totals.finish(has_ended=counter.has_ended)
         if parsed.output == "json":
             print(json_text(totals.as_object()))
         else:
@@ -80,19 +82,33 @@ class Latencies:
 
 
 class Totals:
-    """Traffic statistics for a whole input, accumulated in bounded memory."""
+    """Traffic statistics for a whole input, accumulated in bounded memory.
 
-    def __init__(self) -> None:
+    The arguments select the calls that count, by their requests.
+    """
+
+    def __init__(
+        self, wanted: Filter | None = None, since: float | None = None, until: float | None = None
+    ) -> None:
         self.types: dict[str, Sizes] = {}
         self.pairs: dict[tuple[str, str], Sizes] = {}
         self.latencies: dict[str, Latencies] = {}
         self.connections = self.resets = self.bad_regions = self.malformed = self.unanswered = 0
         self.first: float | None = None
         self.last = 0.0
-        self._calls = CallTracker()
+        self._calls = CallTracker(wanted)
+        self._since = since
+        self._until = until
+
+    def pair(self, events: Iterable[Event]) -> Iterator[Event]:
+        """Yield all events of an input, while counting its calls."""
+        for event in events:
+            for call in self._calls.add(event):
+                self._call(call)
+            yield event
 
     def add(self, event: Event) -> None:
-        """Update the statistics with one event."""
+        """Count one selected event."""
         self.first = event.time if self.first is None else min(self.first, event.time)
         self.last = max(self.last, event.time)
         match event:
@@ -106,13 +122,12 @@ class Totals:
                 self.bad_regions += event.serious
             case _:
                 pass
-        for call in self._calls.add(event):
-            self._call(call)
 
-    def finish(self) -> None:
-        """Count the calls that are unfinished at the end of the input."""
+    def finish(self, *, has_ended: bool = True) -> None:
+        """Count the unfinished calls. Unless the input has ended, their responses may only be unread."""
         for call in self._calls.finish():
-            self._call(call)
+            if has_ended or call.is_answered:
+                self._call(call)
 
     def _frame(self, event: FrameEvent) -> None:
         self.types.setdefault(event.frame.kind, Sizes()).add(event.size)
@@ -122,6 +137,8 @@ class Totals:
         self.malformed += isinstance(event.decoded, PayloadError)
 
     def _call(self, call: Call) -> None:
+        if not call.is_selected(self._since, self._until):
+            return
         if not call.is_answered:
             self.unanswered += not call.request.is_long_poll
         elif call.seconds >= 0:

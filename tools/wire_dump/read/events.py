@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from conformance.trace.record import Closed, Fate, Marked, Opened, Raw, Record, Sent
 from conformance.wire.frame import Frame
@@ -48,6 +48,10 @@ class FrameEvent:
         self._decoded = None
         # An address may itself be sensitive, so keep only the one that the header shows anyway.
         self.actors = tuple(actor for actor in self.actors if actor.encode() == frame.name)
+
+    def narrowed(self, part: Message, actor: str) -> FrameEvent:
+        """Return the event as a filter would see it if the frame held only one of its requests."""
+        return replace(self, actors=(actor,) if actor else (), _decoded=part)
 
     @property
     def decoded(self) -> Message | PayloadError:

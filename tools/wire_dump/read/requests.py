@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Final
 
 from conformance.wire.batch import Command
@@ -43,6 +44,31 @@ def decode_items(message: Message) -> list[Item]:
         case _:
             return []
     return [item for item in decoded if item is not None]
+
+
+def split_requests(message: Message) -> list[Message]:
+    """Return a copy of a message for each request or forwarded command in it, which holds only that one.
+
+    The copies are for `decode_items` and filters. They cannot be encoded.
+    """
+    if forwarded_commands(message):
+        append = message["message"]
+        changes = [{"message": append | {"commands": [pair]}} for pair in append["commands"]]
+    elif message.kind == "REQUESTS":
+        match decode_value(message["requests"]):
+            case [kind, session, first_open, [*items]]:
+                changes = [{"requests": [kind, session, first_open, [item]]} for item in items]
+            case _:
+                return []
+    else:
+        return [message]
+    return [replace(message, fields={**message.fields, **change}) for change in changes]
+
+
+def encoded_request(part: Message) -> Item:
+    """Return the fields of a request from `split_requests` that `decode_items` accepts, as they were sent."""
+    kind, _, _, [[_, *fields]] = part["requests"]
+    return dict(zip(REQUEST_FIELDS[kind], fields, strict=False))
 
 
 def decode_commands(message: Message) -> list[Any]:

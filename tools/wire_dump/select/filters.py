@@ -39,6 +39,7 @@ from wire_dump.select.fields import (
 type Filter = Callable[[Event], bool]
 
 NESTING_MAX: Final = 50
+_CALL_TYPES: Final = frozenset({TYPES["ASK_REQ"], TYPES["REQUESTS"]})
 
 
 class _Token(NamedTuple):
@@ -67,6 +68,11 @@ def parse(text: str) -> Filter:
     return _Parser(text).whole()
 
 
+def parse_for_calls(text: str) -> Filter:
+    """Like `parse`, but also reject the fields and frame types that the request of a call cannot have."""
+    return _Parser(text, for_calls=True).whole()
+
+
 class _Field(NamedTuple):
     name: str
 
@@ -89,8 +95,9 @@ def _any_of(parts: Sequence[_Condition]) -> _Condition:
 
 
 class _Parser:
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, for_calls: bool = False) -> None:
         self._text = text
+        self._for_calls = for_calls
         self._tokens = list(self._tokenize())
         self._at = 0
         self._nesting = 0
@@ -133,6 +140,15 @@ class _Parser:
 
     def _fail(self, expected: str) -> NoReturn:
         raise FilterError(self._text, self._token.at, expected)
+
+    def _require_in_calls(self, token: _Token, types: frozenset[int]) -> None:
+        """Reject a field or value that only frames of `types` have, if the filter never sees such a frame."""
+        if self._for_calls and types.isdisjoint(_CALL_TYPES):
+            problem = (
+                f"`calls` filters requests (ASK_REQ and REQUESTS), and {token.text} applies to none; to select "
+                "by outcome, pipe the output to grep, or use this filter with `wire-dump show`"
+            )
+            raise FilterError(self._text, token.at, problem)
 
     def _expression(self) -> _Condition:
         self._nesting += 1
@@ -202,6 +218,9 @@ class _Parser:
             raise FilterError(self._text, token.at, f"{name} {positive} {token.text} can never match: {reason}")
         if name == "type" and symbol == "==" and isinstance(wanted, int):
             types = frozenset({wanted})
+        if name == "kind" and symbol == "==" and isinstance(wanted, str) and wanted.partition(".")[0] in TYPES:
+            types = frozenset({TYPES[wanted.partition(".")[0]]})
+        self._require_in_calls(token, types)
         return _Condition(_compared(name, symbol, wanted), types)
 
     def _set(self, name: str) -> _Condition:
@@ -232,6 +251,10 @@ class _Parser:
             if token.text == "HEARTBEAT":
                 hint = "; write heartbeat for Raft's heartbeats, or type==HEARTBEAT for the legacy frame"
             self._fail(f"there is no field {token.text}{hint}")
+        # A frame that has a decoding error starts no call.
+        self._require_in_calls(
+            token, frozenset() if token.text in ("error", "rule") else frame_types(token.text)
+        )
         self._at += 1
         return _Field(token.text)
 

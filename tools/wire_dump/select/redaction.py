@@ -3,7 +3,8 @@
 The option takes ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. Replies do not
 name their actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
 contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides
-forwarded commands, the errors in replies, and the contents of REQUESTS and RESPONSES.
+forwarded commands, the encoded messages and replies of relayed calls, the errors in replies, and the contents
+of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from conformance.wire.message import encode as encoded
 from conformance.wire.msgpack_writer import is_dict, is_list, is_tuple
 from conformance.wire.problem import PayloadError
 from conformance.wire.structs import Entry
-from conformance.wire.value import Dataclass
+from conformance.wire.value import Dataclass, pack
 from wire_dump.errors import UsageError
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 
@@ -64,11 +65,10 @@ def _without(event: FrameEvent, redactions: Sequence[tuple[str, str]]) -> Frame:
                 "commands": [[bytes(len(data)), None] for data in commands]
             }
         case "ACTOR_MSG" | "ASK_REQ":
-            hide = {field for actor, field in redactions if actor in ("*", content.name)}
-            fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]
+            fields["message"] = _message(content.name, fields["message"], redactions)
         case "ASK_RES":
             hide = {field for _, field in redactions}
-            fields |= {name: _hidden(fields[name], hide) for name in ("value",) if name in fields}
+            fields |= {name: _hidden(_reply(fields[name]), hide) for name in ("value",) if name in fields}
             fields |= {name: HIDDEN for name in ("text",) if name in fields}
             fields |= {name: b"\0" * len(fields[name]) for name in ("error",) if name in fields}
         case "APPEND_ENTRIES_REQ":
@@ -83,6 +83,39 @@ def _without(event: FrameEvent, redactions: Sequence[tuple[str, str]]) -> Frame:
         case _:
             return event.frame
     return encoded(_changed(content, fields))
+
+
+def _message(receiver: str, value: Any, redactions: Sequence[tuple[str, str]]) -> Any:
+    """Redact a message. A relayed one is encoded, so `_hidden` would not find its fields."""
+    actors = ["*", receiver]
+    match value:
+        case [_, str(address), *_] if receiver == "$relay":  # SHARD-7
+            actors.append(address)
+            value = _zeroed(value)
+        case ["client ask" | "client send", *_]:  # SHARD-8
+            value = _zeroed(value)
+        case _:
+            pass
+    hide = {field for actor, field in redactions if actor in actors}
+    return _hidden(value, hide) if hide else value
+
+
+def _reply(value: Any) -> Any:
+    """Hide the contents of a relayed call's outcome (SHARD-8). Only its shape tells it from other replies."""
+    match value:
+        case ["reply", bytes(), *_]:
+            return _zeroed(value)
+        case ["rejected" | "failed" | "error" as status, *details]:
+            return [status, *(HIDDEN for _ in details)]
+        case _:
+            return value
+
+
+def _zeroed(value: Any) -> Any:
+    """Return a copy of nested lists in which all bytes are zero."""
+    if is_list(value):
+        return [_zeroed(item) for item in value]
+    return bytes(len(value)) if isinstance(value, bytes) else value
 
 
 def _changed(content: Message, fields: dict[str, Any]) -> Message:
@@ -100,7 +133,9 @@ def _hidden(value: Any, fields: set[str]) -> Any:
     if is_dict(value):
         return {key: HIDDEN if key in fields else _hidden(item, fields) for key, item in value.items()}
     if isinstance(value, Dataclass):
-        return Dataclass(value.tag, _hidden(value.fields, fields))
+        # An optional field is encoded (COMMIT-8), and may be one of the named fields or contain one.
+        optional = {name: pack(HIDDEN) for name in value.fields if name.endswith("?")}
+        return Dataclass(value.tag, _hidden(value.fields, fields) | optional)
     if is_list(value):
         return [_hidden(item, fields) for item in value]
     if is_tuple(value) and not hasattr(value, "_fields"):  # named tuples hold no user data

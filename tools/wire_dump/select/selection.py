@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import io
 import sys
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 
 from conformance.trace.record import Marked
@@ -89,8 +89,7 @@ def opened(
         SourceError: The input cannot be read.
         UsageError: An option is invalid.
     """
-    wanted = parse(arguments.filter) if arguments.filter is not None else None
-    redactions = parse_redactions(arguments.redact)
+    select = selector(arguments, keeps_marks=keeps_marks)
     kind = Kind(arguments.input) if arguments.input else None
     names = parse_names(arguments.names)
     if len(arguments.files) > 1:
@@ -111,21 +110,31 @@ def opened(
             events = ActorTracker().label_all(events)
         if needs_heartbeats(arguments.filter, output):
             events = HeartbeatTracker().label_all(events)
-        if selects:
-            events = within(events, arguments.since, arguments.until, keeps_marks=keeps_marks)
-            if wanted is not None:
-                events = filtered(events, wanted, keeps_marks=keeps_marks)
-            if redactions:
-                events = redacted(events, redactions)
-            if arguments.count is not None:
-                events = first(events, arguments.count)
-        source.events = events
+        source.events = select(events) if selects else events
         try:
             yield source, counter
         finally:
             if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
                 sys.stdout.flush()  # so that the remark comes last
                 complain(f"wire-dump: {label}: {remark}")
+
+
+def selector(
+    arguments: argparse.Namespace, *, keeps_marks: bool = False
+) -> Callable[[Iterator[Event]], Iterator[Event]]:
+    """Return a function that filters and redacts events as the options say. Raise UsageError if invalid."""
+    wanted = parse(arguments.filter) if arguments.filter is not None else None
+    redactions = parse_redactions(arguments.redact)
+
+    def select(events: Iterator[Event]) -> Iterator[Event]:
+        events = within(events, arguments.since, arguments.until, keeps_marks=keeps_marks)
+        if wanted is not None:
+            events = filtered(events, wanted, keeps_marks=keeps_marks)
+        if redactions:
+            events = redacted(events, redactions)
+        return events if arguments.count is None else first(events, arguments.count)
+
+    return select
 
 
 def _warn_of_snap_length(events: Iterator[Event], unread: SkipCounter, label: str) -> Iterator[Event]:
