@@ -75,11 +75,7 @@ async def install_snapshot(
     `last` is the index and term of the last entry that the snapshot covers.
     """
     received = await peer.ask(snapshot_chunk(scripted, peer, last, data=data, configuration=configuration))
-    try:
-        return received.expect(installed=True, last_included_index=last[0])
-    except ExpectationFailed as failure:
-        failure.candidates = ("SNAP-2", "SNAP-6")  # A refusal is safe, whatever the case is about.
-        raise
+    return received.expect(installed=True, last_included_index=last[0])
 
 
 def appends(*terms: int, first: int = 2) -> list[Entry]:

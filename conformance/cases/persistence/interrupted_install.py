@@ -28,6 +28,7 @@ SNAPSHOT_TERM: Final = 2
     "P-74",
     "SNAP-14",
     "SNAP-4",
+    "SNAP-6",
     "PERSIST-7",
     level=Level.RAFT,
     layer=Layer.DISK,

@@ -118,7 +118,8 @@ async def installed_snapshot_acknowledges_no_later_entry(env: CaseEnv) -> None:
 
     given: n1 leads, has compacted the entries up to 5, and has applied entry 6. Only n1 has entry 7. n2 has
         only entry 1
-    when: n2 receives a snapshot. n1 compacts its log again, and n2 confirms the snapshot twice
+    when: n2 receives a snapshot. n1 compacts its log again, and n2 confirms the snapshot twice. Then a
+        client puts another value
     expect: the snapshot has the state at its index. Entry 7 is not committed until n3 has it
     why: n2 and n3 could elect a leader without entry 7
     hint: set the match index to the last index of the snapshot that was sent
@@ -134,6 +135,9 @@ async def installed_snapshot_acknowledges_no_later_entry(env: CaseEnv) -> None:
     await compact(await scripted.client())
     for _ in range(2):
         confirm_snapshot(n2, chunk)
+    await chunk.connection.ping()
+    # A leader may count again only when it has stored another entry.
+    client.send_ask("$kv", {"op": "put", "key": "k8", "value": 8})
     await expect_no_commit(scripted, n3, 7, "because only n1 has it")
     n3.stored = 7
     await wait_for_leader_commit(n3, 7)

@@ -195,7 +195,7 @@ async def repeated_snapshot_changes_nothing(env: CaseEnv) -> None:
             await n2.ask(request)
             await expect_entry(scripted, n2, (9, 1))
             await expect_state(scripted, log[: applied - 1])
-            with blaming("SNAP-7", "COMMIT-3"):
+            with blaming("SNAP-7"):
                 await scripted.expect_status(last_applied=applied)
 
     await n2.ask(first)

@@ -154,7 +154,7 @@ class ClusterView:
             self._founders.setdefault(leader.key, leader.members)
             if leader.key not in self._configurations:
                 self._place(leader.key, 0, 0, Configuration(b"", leader.members), seen.index)
-            if seen.is_under_test and not leader.formation and leader.led_record is None:
+            if seen.is_under_test and leader.led_record is None:
                 self._narrow(leader, leader.last)
         elif leader.last != Position(ask["last_log_term"], ask["last_log_index"]):
             # The server's disk was restored, and it campaigns in this term again with another log.
