@@ -31,6 +31,14 @@ def test_counting_a_non_voters_acknowledgement_for_a_commit_is_a_violation(scrip
 
 
 @breaks("W6", "n1", five)
+def test_commit_acknowledged_only_by_the_old_voters_is_a_violation(script: Script) -> None:
+    """[MEMBERS-2] The configuration before the joint one no longer justifies a commit."""
+    script.change(2, "n1 n5", "n1 n2 n3 n4 n5")
+    script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
+    script.append("n1", "n2", 1, (2, 1), [], commit=2)
+
+
+@breaks("W6", "n1", five)
 def test_commit_acknowledged_only_by_the_new_voters_is_a_violation(script: Script) -> None:
     """[MEMBERS-3] During a joint configuration, a commit also needs a majority of the old voters."""
     script.change(2, "n1 n5", "n1 n2 n3 n4 n5")

@@ -328,3 +328,23 @@ def test_two_leaders_of_one_term_are_seen_and_so_is_who_voted_twice() -> None:
     first, then = leader.records
     assert leader.text == f"n1 leads term 2 (record {first}), and so does n4 (record {then})"
     assert two_leaders().violated_invariants(complete=False) == ["W2", "W1"]
+
+
+def test_a_candidate_needs_the_quorum_of_the_configuration_in_its_log() -> None:
+    """[MEMBERS-2] The votes of the old voters elect a server only if its log lacks the joint configuration."""
+
+    def violated(*, is_replaced: bool) -> list[str]:
+        script = five()
+        script.change(2, "n2 n5", "n1 n2 n3 n4 n5")
+        script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
+        if is_replaced:
+            script.changes.clear()
+            script.elect("n3", 2, "n4", "n5", last=(1, 1))
+            script.replicate("n3", 2, (1, 1), [2], "n2", commit=1)
+        last = (2, 2) if is_replaced else (2, 1)
+        script.elect("n2", 3, "n3", "n4", last=last)
+        script.append("n2", "n3", 3, last, [3], commit=1)
+        return script.violated_invariants()
+
+    assert violated(is_replaced=False) == ["W1"]
+    assert violated(is_replaced=True) == []

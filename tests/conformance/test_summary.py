@@ -59,6 +59,16 @@ def test_properties_and_steps_cite_existing_rules() -> None:
         (ended("E-05", candidates=["TERM-1", "VOTE-3"], end=1), {"election restriction": "INCONCLUSIVE"}),
         (ended("R-03", candidates=["APPEND-2"], end=1, setup_step=setup.LOG.name), {}),
         (ended("R-03", invariants=["W1"], setup_step=setup.ELECTION.name), {"election safety": "FAIL"}),
+        (
+            ended("J-80", rules=["COMMIT-1", "MEMBERS-3"]),
+            {"state machine safety": "FAIL", "election safety": "INCONCLUSIVE"},
+        ),
+        (ended("S-04", candidates=["SNAP-5"], end=1), {"persistence": "INCONCLUSIVE"}),
+        (
+            ended("Z-01", rules=["SNAP-2"], got="wrong state after a snapshot: 00"),
+            {"state machine safety": "FAIL"},
+        ),
+        (ended("Z-01", rules=["SNAP-2"], got="installed=false"), {"state machine safety": "INCONCLUSIVE"}),
         (ended("F-01", invariants=["W2", "W4"]), {"election safety": "FAIL", "log matching": "FAIL"}),
         (
             ended("P-03", rules=["PERSIST-1", "APPEND-3"], invariant="W9", invariants=["W9"]),
