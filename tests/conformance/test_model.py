@@ -29,8 +29,10 @@ from conformance.cases.model.scenarios import (
     LEADING,
     TIMERS,
 )
-from conformance.model.basics import Log, Violation, is_quorum, merge_entries
+from conformance.harness.env import CaseEnv
+from conformance.model.basics import Log, Violation, configuration, is_quorum, merge_entries
 from conformance.model.clients import ClientRequest, check_answer, record_command
+from conformance.model.cluster_history import ClusterHistory
 from conformance.model.leader import Leadership
 from conformance.model.machine import StateMachine
 from conformance.model.plan import (
@@ -43,11 +45,12 @@ from conformance.model.plan import (
     draw,
     shrink,
 )
-from conformance.model.search import PLAN_FILE
+from conformance.model.search import PLAN_FILE, Search
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS, SITUATIONS, Kind
 from conformance.model.trial import Trial
 from conformance.outcome import State
+from conformance.settings import Settings
 from conformance.suite.runner import run_case
 from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Configuration, Entry, Message, Server, encode_configuration, message
@@ -274,6 +277,89 @@ def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
     assert broken(lambda: state.check_snapshot(state.snapshot()[:12])) == "REQUEST-5"
     assert broken(lambda: state.check_snapshot(StateMachine((put,)).snapshot())) == "REPLICA-3"
     assert broken(lambda: state.check_snapshot(StateMachine((batch,)).snapshot())) == "KV-5"
+
+
+@pytest.mark.parametrize(("is_basic", "rule"), [(True, ""), (False, "SNAP-7")])
+def test_only_a_basic_trial_lets_a_node_collect_a_snapshot_that_it_does_not_need(
+    is_basic: bool, rule: str
+) -> None:
+    """[SNAP-7] Figure 13 looks at the log only after the last chunk."""
+    server = replace(follower(2), is_basic=is_basic, commit=2, commit_max=2)
+    whole = {"last_included_index": 2, "last_included_term": 2, "size": 3, "checksum": crc32(b"abc")}
+    request = message("chunk", "n2", term=2, configuration=b"", offset=0, data=b"ab", done=False, **whole)
+    assert (
+        broken(lambda: server.on_chunk(N2, request, answer(2, installed=False, offset=2), server.log)) == rule
+    )
+
+
+@pytest.mark.parametrize(
+    ("prev", "may_compact", "rule"), [(1, True, ""), (2, True, "APPEND-2"), (1, False, "APPEND-2")]
+)
+def test_a_basic_trial_allows_a_refusal_only_below_a_possible_snapshot(
+    prev: int, may_compact: bool, rule: str
+) -> None:
+    """[APPEND-2] A node that has discarded the previous entry cannot compare its term."""
+    server = replace(follower(1), is_basic=True, may_compact=may_compact, commit=2, commit_max=2)
+    request = message("append", "n2", term=2, prev_log_index=prev, prev_log_term=1, entries=(), leader_commit=2)
+    assert broken(lambda: server.on_append(N2, request, answer(2, success=False, match_index=0))) == rule
+
+
+@pytest.mark.parametrize(("is_basic", "rule"), [(True, ""), (False, "MEMBERS-9")])
+def test_only_a_basic_trial_lets_a_leader_add_a_voter_that_was_no_newcomer(is_basic: bool, rule: str) -> None:
+    """[MEMBERS-9] The paper requires the joint configuration, but no entry before it."""
+    first = Entry(1, "members", encode_configuration(bytes(16), SERVERS[:3]))
+    leadership = Leadership(
+        RaftServer(N1, SERVERS[:3], term=2, log=(first,), votes={N1, N2}, is_basic=is_basic)
+    )
+    leadership.is_asked_to_change = True
+
+    def append(entry: Entry) -> None:
+        log = leadership.server.log
+        fields = {"prev_log_index": len(log), "prev_log_term": log[-1].term, "leader_commit": 0}
+        leadership.check_append(message("append", "n1", entries=[entry], **fields))
+
+    append(Entry(2, "noop", b""))
+    leadership.on_answer(N2, 1, 2)
+    assert (
+        broken(lambda: append(Entry(2, "members", encode_configuration(bytes(16), SERVERS[:4])))) == "MEMBERS-8"
+    )
+    joint = encode_configuration(bytes(16), SERVERS[:4], outgoing=SERVERS[:3])
+    assert broken(lambda: append(Entry(2, "members", joint))) == rule
+
+
+def test_a_simulated_leader_commits_the_joint_configuration_before_it_appends_the_final_one() -> None:
+    """[MEMBERS-8] A node may rely on that, so a basic trial sends it no other sequence."""
+    first = Entry(1, "members", encode_configuration(bytes(16), SERVERS[:3]))
+    history = ClusterHistory(Plan(seed=0, peers=4, is_basic=True), N1, None, first, has_store=False)
+    leader_term = history.leader_terms[0]
+    history.change_voters(leader_term, {N5, N4, N1})
+    joint, final = (configuration(leader_term.log[:end]) for end in (2, 3))
+    assert (joint.voters, joint.outgoing) == ((N1, N4, N5), (N1, N2, N3))
+    assert (final.voters, final.outgoing) == ((N1, N4, N5), ())
+    assert history.committed == leader_term.log[:-1]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_search_that_never_reaches_a_situation_does_not_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = list[Trial]()
+
+    async def miss(trial: Trial, choices: Choices) -> bool:
+        attempts.append(trial)
+        return False
+
+    async def search(env: CaseEnv) -> None:
+        await Search(env).run([({"vote": 1}, 1)], cuts=(), situations=["miss"], pace=0)
+
+    for table in (KINDS, SITUATIONS):
+        monkeypatch.setitem(table, "miss", Kind(miss))
+    monkeypatch.setattr(Settings, "model_limit", property(lambda _: 0 if len(attempts) >= 2 else 120))
+    command = sys.executable, str(Path(conformance.__file__).parent / "minimal" / "node.py")
+    outcome = run_case(replace(load()["Z-01"], run=search), settings_for(command, tmp_path))
+    assert outcome.state is State.INCONCLUSIVE
+    assert "miss" in outcome.reason
 
 
 def test_each_choice_depends_on_the_seed() -> None:

@@ -57,7 +57,13 @@ async def reject_with_high_hint(trial: Trial, choices: Choices) -> bool:
         follower.respond_to_all()
         await trial.read_for(trial.cluster.heartbeat_seconds, lambda: follower.pending)
     await reveal_commit_index(trial, leadership)
-    return bool(follower.responses)
+    return follower.requests > 0
+
+
+async def _await_end_of_candidacy(trial: Trial, term: int) -> None:
+    server = trial.server
+    pending = "ELECT-1", "another election"
+    await trial.wait_until(lambda: pending if (server.term, server.role) == (term, "candidate") else None)
 
 
 async def mix_votes_and_pre_votes(trial: Trial, choices: Choices) -> bool:
@@ -79,11 +85,7 @@ async def mix_votes_and_pre_votes(trial: Trial, choices: Choices) -> bool:
         request = next(iter(requests.values()))
         for peer in () if is_vote_last else few:
             campaigning.answer_candidate(trial, peer, request, is_granted=True)
-        await trial.wait_until(
-            lambda term=term: (
-                ("ELECT-1", "another election") if (server.term, server.role) == (term, "candidate") else None
-            )
-        )
+        await _await_end_of_candidacy(trial, term)
         if server.pre_vote_round is not None:
             await campaigning.grant_pre_votes(trial, few if is_vote_last else last)
         for peer in last if is_vote_last else ():
