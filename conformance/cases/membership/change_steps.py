@@ -94,19 +94,23 @@ async def leaving_server_does_not_count_as_a_new_voter(env: CaseEnv) -> None:
     """A leader needs a majority of the new voters for both steps of a change, and reports it only then.
 
     given: n1 leads n2 and n3. n3 stores all entries, and n2 only those that the case allows
-    when: a client asks n1 to remove n3. n2 stores entry 2, and later entry 3
+    when: a client asks n1 to remove n3. n2 stores entry 2, and later entry 3. Before each, another client
+        asks for a second change
     expect: neither entry is committed before n2 has it. Entry 3 follows the commit of entry 2, and the result
-        `done` follows that of entry 3
+        `done` follows that of entry 3. The second change gets the result `busy`
     why: once n3 is gone, an entry that only n1 and n3 have is on no majority
     """
     scripted, n2, n3 = await start_as_leader(env)
     n3.stored = ALL_ENTRIES
     client = await scripted.client()
+    other = await scripted.client()
     id = client.send_change(remove=["n3"], seconds=env.timeout)
     for index in (2, 3):
         await wait_for_entry(scripted, n2, index)
         await expect_no_commit(scripted, n2, index, "because only n1 has it, out of the new voters n1 and n2")
+        second = other.send_change(remove=["n2"], seconds=env.timeout)
         await expect_no_entry(scripted, n2, index + 1, f"while entry {index} is not committed (MEMBERS-7)")
+        await expect_result(other, second, "busy")
         await client.connection.ping()
         with blaming("MEMBERS-7"):
             client.connection.inbox.expect_none("ASK_RES", id=id)

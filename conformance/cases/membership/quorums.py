@@ -263,3 +263,22 @@ async def sent_snapshot_has_the_configuration_of_its_index(env: CaseEnv) -> None
         request.expect(last_included_index=2, last_included_term=1)
         if got != wanted:
             raise request.failure(f"the configuration of entry 2, {wanted}", f"{got}", "configuration")
+
+
+@case("J-94", "MEMBERS-2", "SNAP-9", *QUORUM_RULES, level=Level.RAFT, capabilities=INSPECTION, takes=5)
+async def configuration_passes_from_snapshot_to_snapshot(env: CaseEnv) -> None:
+    """A server's own snapshot keeps the configuration of the previous one if the log has no later one.
+
+    given: n1 has installed a snapshot up to entry 3, whose configuration has the voters n1, n4 and n5
+    when: it applies entry 4, a command, and compacts its log. Then n2 and n3 vote for n1, before and after it
+        restarts
+    expect: no leader and no commit without n4
+    why: n2 and n3 were voters only when the cluster was formed
+    """
+    scripted, (n2, n3, n4, _) = await start_eager_follower(env, "n4", "n5")
+    scripted.term = LATER_TERM
+    await install_snapshot(scripted, n4, (3, 1), configuration=scripted.configuration("n1 n4 n5"))
+    await scripted.replicate(n4, (3, 1), entries(LATER_TERM, first=4), commit=4)
+    await scripted.applied(4)
+    await compact(await scripted.client())
+    await _expect_quorums(scripted, 4, [[n2, n3]], [n4])
