@@ -69,6 +69,7 @@ def test_properties_and_steps_cite_existing_rules() -> None:
             {"state machine safety": "FAIL"},
         ),
         (ended("Z-01", rules=["SNAP-2"], got="installed=false"), {"state machine safety": "INCONCLUSIVE"}),
+        (ended("Z-01", rules=["SNAP-5"], got="(4, 1)"), {"persistence": "FAIL"}),
         (ended("F-01", invariants=["W2", "W4"]), {"election safety": "FAIL", "log matching": "FAIL"}),
         (
             ended("P-03", rules=["PERSIST-1", "APPEND-3"], invariant="W9", invariants=["W9"]),
