@@ -48,6 +48,7 @@ SITUATIONS: Final = {
         Kind(compacting.compact_between_sent_chunks, _COMPACTS),
         Kind(compacting.power_cut_during_compaction, _COMPACTS),
         Kind(miscounting.reject_with_high_hint),
+        Kind(miscounting.lead_again_with_shorter_log),
         Kind(miscounting.mix_votes_and_pre_votes),
         Kind(reconfiguring.campaign_with_old_majority),
         Kind(reconfiguring.campaign_with_new_majority),

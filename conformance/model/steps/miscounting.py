@@ -7,7 +7,13 @@ import time
 from conformance.model.basics import configuration, is_quorum, term_at
 from conformance.model.plan import Choices
 from conformance.model.steps import campaigning, following, leading
-from conformance.model.steps.scripting import add_commands, give_leader_log, new_leader, reveal_commit_index
+from conformance.model.steps.scripting import (
+    add_commands,
+    answer_alone,
+    give_leader_log,
+    new_leader,
+    reveal_commit_index,
+)
 from conformance.model.trial import Trial
 
 
@@ -58,6 +64,27 @@ async def reject_with_high_hint(trial: Trial, choices: Choices) -> bool:
         await trial.read_for(trial.cluster.heartbeat_seconds, lambda: follower.pending)
     await reveal_commit_index(trial, leadership)
     return follower.requests > 0
+
+
+async def lead_again_with_shorter_log(trial: Trial, choices: Choices) -> bool:
+    """Have one minority acknowledge entries that are then overwritten, and another the next no-op (COMMIT-1).
+
+    The two are a quorum only for a leader that has kept the match indexes of its earlier term.
+    """
+    await _make_all_voters(trial, choices)
+    trial.history.commit(trial.history.leader_terms[-1], len(trial.history.leader_terms[-1].log))
+    few = campaigning.choose_quorum(trial, choices, almost=True)
+    other = [peer for peer in trial.peers if peer not in few][:1]
+    for group in (few, other):
+        await campaigning.win(trial, choices)
+        leadership = trial.leadership
+        assert leadership is not None, "it has just won"
+        give_leader_log(trial, leadership, trial.peers)
+        if group is few:
+            await leading.several_commands(trial, choices)
+        await answer_alone(trial, leadership, group)
+        await following.overwrite_uncommitted(trial, choices)
+    return bool(few)
 
 
 async def _await_end_of_candidacy(trial: Trial, term: int) -> None:
