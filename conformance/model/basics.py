@@ -44,6 +44,11 @@ class Violation(Exception):
         self.alternatives = alternatives
         self.observed = observed
 
+    def describe(self, default: str) -> str:
+        """Say what the node did, beginning with the unsafe act if any. `default` replaces an empty `got`."""
+        got = self.got or default
+        return f"{self.observed}: {got}" if self.observed else got
+
 
 def require(holds: object, rule: str, expected: str, field: str = "", *, observed: str = "") -> None:
     """Raise a `Violation` of `rule` with the given details, unless `holds` is true."""
@@ -63,8 +68,7 @@ def checking(received: Received) -> Generator[None]:
     try:
         yield
     except Violation as broken:
-        got = broken.got or summary(received.message)
-        got = f"{broken.observed}: {got}" if broken.observed else got
+        got = broken.describe(summary(received.message))
         failure = received.failure(broken.expected, got, broken.field)
         failure.is_safety_violation = True  # the model allows for any delay of the suite
         if broken.alternatives:

@@ -116,7 +116,7 @@ def _undeclared(cases: Mapping[str, Case], profile: str, settings: Settings) -> 
         name
         for case in cases.values()
         if case.profile == profile and settings.level.includes(case.level)
-        for name in case.capabilities
+        for name in case.needed_capabilities(settings.level)
     }
     return sorted(name for name in tested if not settings.expects(name))
 

@@ -87,10 +87,11 @@ def test_a_case_without_some_of_its_faults_can_fail_but_not_pass(id: str, tmp_pa
     async def find_a_bug(env: CaseEnv) -> None:
         raise ExpectationFailed("yes", "no", is_safety_violation=True)
 
-    outcome = play(find_nothing, tmp_path, load()[id], expected_failures={id: "it never syncs"})
+    caps = load()[id].capabilities
+    outcome = play(find_nothing, tmp_path, load()[id], caps=caps, expected_failures={id: "it never syncs"})
     assert (outcome.state, outcome.has_run) == (State.INCOMPLETE, True)
     assert outcome.reason == "some faults were not injected: no strace"
-    assert play(find_a_bug, tmp_path, load()[id]).state is State.FAIL
+    assert play(find_a_bug, tmp_path, load()[id], caps=caps).state is State.FAIL
 
 
 @pytest.mark.usefixtures("without_strace")
