@@ -11,6 +11,7 @@ from conformance.cases.common.steps import state_bytes
 from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
+from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed, blaming
 from conformance.wire.message import Entry, Message, encode_configuration, message
 from conformance.wire.value import pack, value_in
@@ -110,9 +111,21 @@ def snapshot_of(log: Sequence[Entry]) -> bytes:
     return state_bytes(values_after(log))
 
 
-async def expect_values(scripted: ScriptedCluster, **wanted: object) -> None:
-    """Require the node's key-value test actor, `$kv`, to hold exactly `wanted`, by comparing digests (KV-5)."""
-    _compare(await (await scripted.client()).raft("digest"), wanted)
+async def expect_values(scripted: ScriptedCluster, index: int, /, **wanted: object) -> None:
+    """Require the node's test actor `$kv` to hold exactly `wanted` once it has applied entry `index` (KV-5).
+
+    Until then, another state is no fault: a node may confirm a snapshot before it has loaded it.
+    """
+    client = await scripted.client()
+    seconds = scripted.peers[0].timeout
+    try:
+        async with input_timeout(seconds):
+            while (digest := await client.raft("digest"))["last_applied"] < index:
+                await client.sleep(0.01)
+    except TimeoutError:
+        expected = f"entry {index} to be applied"
+        raise ExpectationFailed(expected, f"not within {seconds:.1f} s", seconds=seconds) from None
+    _compare(digest, wanted)
 
 
 async def expect_state(scripted: ScriptedCluster, committed: Sequence[Entry]) -> None:
@@ -137,8 +150,7 @@ async def commit_and_expect_state(scripted: ScriptedCluster, leader: Peer, log: 
     await expect_entry(scripted, leader, last)
     await scripted.replicate(leader, last, [], commit=last[0])
     await expect_state(scripted, log)  # A wrong state says more than a timeout in the next step.
-    await scripted.applied(last[0])
-    await expect_state(scripted, log)
+    await expect_values(scripted, last[0], **values_after(log))
 
 
 def _compare(digest: Mapping[str, Any], wanted: Mapping[str, object]) -> None:

@@ -119,8 +119,7 @@ async def _expect_log_or_snapshot(
                     rules=("SNAP-14",),
                 )
         await scripted.replicate(leader, snapshot_end, [], commit=snapshot_index)
-        await scripted.applied(snapshot_index)
-        await expect_values(scripted, a=1, b="two")
+        await expect_values(scripted, snapshot_index, a=1, b="two")
     elif is_confirmed:
         raise ExpectationFailed(
             f"the snapshot up to {snapshot_end}, which n1 had confirmed", "no snapshot", rules=("SNAP-4",)

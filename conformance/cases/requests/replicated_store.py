@@ -179,7 +179,7 @@ async def recovered_value_is_applied(env: CaseEnv) -> None:
         RECOVERED + (15).to_bytes(8) + STRICT + command(key="both"),
     )
     scripted = await follow_log(env, *(Entry(1, "command", data) for data in commands))
-    await expect_values(scripted, recovered=1, strict=1, both=1)
+    await expect_values(scripted, len(commands) + 1, recovered=1, strict=1, both=1)
 
 
 # ------------------------------------------------------------------------------------------------ as a leader

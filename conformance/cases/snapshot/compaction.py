@@ -19,10 +19,11 @@ from conformance.cases.common.leaders import reset_dialed_connections
 from conformance.cases.common.membership import expect_no_commit, wait_for_leader_commit
 from conformance.cases.common.snapshots import (
     expect_entry,
-    expect_state,
+    expect_values,
     install_snapshot,
     last_of,
     snapshot_of,
+    values_after,
 )
 from conformance.cases.common.steps import (
     INSPECTION,
@@ -163,8 +164,7 @@ async def leader_installs_the_snapshot_of_its_successor(env: CaseEnv) -> None:
     scripted.term = LATER_TERM
     log[1:] = entries(LATER_TERM, LATER_TERM, first=3)
     await install_snapshot(scripted, n3, last_of(log), snapshot_of(log))
-    await scripted.applied(4)
-    await expect_state(scripted, log)
+    await expect_values(scripted, 4, **values_after(log))
     await client.connection.ping()
     for reply in client.connection.inbox.all:
         if reply.kind != "ASK_RES" or reply.get("code") is not None:

@@ -56,11 +56,10 @@ async def snapshot_replaces_an_empty_state(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env)
     await install_snapshot(scripted, n2, (20, 1))
-    await expect_values(scripted, a=1, b="two")
+    await expect_values(scripted, 20, a=1, b="two")
     await scripted.replicate(n2, (20, 1), [Entry(1, "command", command(key="c", value=3))], commit=21)
     await scripted.expect_status(commit_index=21, last_log_index=21)
-    await scripted.applied(21)
-    await expect_values(scripted, a=1, b="two", c=3)
+    await expect_values(scripted, 21, a=1, b="two", c=3)
 
 
 @case("S-75", "SNAP-15", "SNAP-4", level=Level.STRICT, harm=Harm.PROTOCOL)
@@ -102,7 +101,7 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
             )
         (await n2.ask(n2.append(1, (4, 1)))).expect(success=True, match_index=4)
         await scripted.expect_status(commit_index=4)
-        await expect_values(scripted, k=2)
+        await expect_values(scripted, 4, k=2)
         await (await scripted.client()).raft("snapshot")
 
 
@@ -204,9 +203,9 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
         each = replace(right, fields={**right.fields, **wrong})
         (await n2.ask(each)).expect(installed=False, offset=0)
     (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
-    await expect_values(scripted, k=1)
+    await expect_values(scripted, 3, k=1)
     await install_snapshot(scripted, n2, (9, 1))
-    await expect_values(scripted, a=1, b="two")
+    await expect_values(scripted, 9, a=1, b="two")
 
 
 @case("S-16", "SNAP-10", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -287,8 +286,7 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
         await scripted.restart()
         await expect_entry(scripted, n2, (21, 1))
         (await n2.ask(n2.append(1, (21, 1), commit=21))).expect(success=True, match_index=21)
-        await scripted.applied(21)
-        await expect_values(scripted, a=1, b="two", c=3)
+        await expect_values(scripted, 21, a=1, b="two", c=3)
 
 
 @case(
