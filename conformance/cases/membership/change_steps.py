@@ -49,7 +49,7 @@ async def expect_no_entry(scripted: ScriptedCluster, peer: Peer, index: int, why
             raise beat.failure(f"no entry {index}, {why}", "a request that reaches it", "entries")
 
 
-@case("J-60", "MEMBERS-9", "MEMBERS-8", level=Level.RAFT, harm=Harm.LIVENESS, capabilities=CAPS)
+@case("J-60", "MEMBERS-9", "MEMBERS-8", harm=Harm.LIVENESS, capabilities=CAPS)
 async def server_is_added(env: CaseEnv) -> None:
     """A new server catches up as a newcomer, then becomes a voter through joint consensus.
 

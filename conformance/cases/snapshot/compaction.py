@@ -179,16 +179,18 @@ async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> 
     """A leader continues its heartbeats while it sends a snapshot, and steps down for a higher term.
 
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
-    when: n2 gets the first INSTALL_SNAPSHOT_REQ. After three heartbeats, it answers with term 50
-    expect: the heartbeats; then a campaign in term 50 or later
+    when: n2 gets the first INSTALL_SNAPSHOT_REQ, and answers with term 50. Above the level `raft`, it first
+        waits for three heartbeats, which Figure 13 does not require
+    expect: those heartbeats; then a campaign in term 50 or later
     why: without heartbeats, n2 deposes the leader that is helping it catch up. Ignoring the higher term
         leaves two leaders
     """
     scripted, _ = await start_compacted_leader(env)
     n2, _ = scripted.peers
     received = await next_chunk(n2)
-    for _ in range(3):
-        await n2.requests.receive("APPEND_ENTRIES_REQ")
+    if env.settings.level is not Level.RAFT:
+        for _ in range(3):
+            await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, term=50, last_included_index=5, offset=0, installed=False)
     await n2.requests.receive(
         *CAMPAIGN_REQUESTS, where=lambda request: request["term"] >= 50, that="is of term 50 or later"
