@@ -158,9 +158,14 @@ async def removed_candidate_does_not_count_itself(env: CaseEnv) -> None:
     scripted, (n2, _, _) = await start_eager_follower(env, "n4")
     log = [scripted.configuration("n2 n3 n4", outgoing="n1 n2 n3"), scripted.configuration("n2 n3 n4")]
     await scripted.replicate(n2, (1, 1), log, commit=2)
-    await (await scripted.client()).sleep(env.scaled(2.5 * LEADER_MS / 1000))
-    if any(each.kind in CAMPAIGN_REQUESTS and each["last_log_index"] == 3 for each in n2.requests.all):
-        await hold_elections(scripted, [[n2]])
+    client = await scripted.client()
+    deadline = env.trace.now() + env.scaled(5 * LEADER_MS / 1000)
+    while not any(each.kind in CAMPAIGN_REQUESTS and each["last_log_index"] == 3 for each in n2.requests.all):
+        if env.trace.now() > deadline:
+            env.notes.append("n1 did not campaign after its removal, so it had no votes to count")
+            return
+        await client.sleep(0.02)
+    await hold_elections(scripted, [[n2]])
 
 
 @case("J-87", "MEMBERS-2", *QUORUM_RULES, level=Level.RAFT, takes=6)

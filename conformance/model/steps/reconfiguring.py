@@ -114,9 +114,10 @@ async def campaign_after_removal(trial: Trial, choices: Choices) -> bool:
     await following.catch_up(trial, peer, leader_term)
     if trial.server.log != leader_term.log:
         return False
+    term = trial.server.term
     await campaigning.await_timeout(trial)
-    await _grant_votes(trial, "ab")
-    return True
+    has_campaigned = trial.server.term > term
+    return await _grant_votes(trial, "ab") or not has_campaigned
 
 
 async def _change_voters(trial: Trial, choices: Choices, old: str, new: str, wrong: str) -> bool:
