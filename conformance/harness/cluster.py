@@ -240,7 +240,7 @@ class Cluster:
         """
         running = {name: node.description.caps for name, node in self.nodes.items() if node.runs}
         if len(running) > 1 and not all(INTROSPECTION in caps for caps in running.values()):
-            await self._expect_caught_up(set(running))
+            await self.expect_caught_up(*running)
         deadline = self.trace.now() + self.timeout
         while True:
             applied = await self.record_digests()
@@ -254,7 +254,9 @@ class Cluster:
         if len(set(applied.values())) > 1:
             raise ExpectationFailed("equal states after the same entries (COMMIT-3)", repr(applied))
 
-    async def _expect_caught_up(self, behind: set[str]) -> None:
+    async def expect_caught_up(self, *names: str) -> None:
+        """Write a key, and wait until each named node has acknowledged that entry, or has sent it as leader."""
+        behind = set(names)
         since = self.observer.now
         index = (await self.put("conclusion", "shared")).index or 0
 
@@ -263,7 +265,7 @@ class Cluster:
                 behind.difference_update((seen.source, seen.target))
             return not behind
 
-        expected = f"every running node to acknowledge entry {index}"
+        expected = f"{', '.join(names)} to acknowledge entry {index}"
         await self.observer.frame(expected, is_last, APPEND_ENTRIES_RES, since=since)
 
     async def record_digests(self) -> dict[str, tuple[int, str]]:

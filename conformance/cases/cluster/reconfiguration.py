@@ -74,6 +74,9 @@ async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
             await cluster.start(new)
             await cluster.change(add=[new], remove=[old])
             await cluster.kill(old)
+            if env.settings.level is Level.RAFT:
+                # Without MEMBERS-9, the new voter may still lack the log, and cannot vote until it has it.
+                await cluster.expect_caught_up(new)
         _, leader = await cluster.leader()
         await cluster.kill(leader)
         await clients.progress()
