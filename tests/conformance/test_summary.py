@@ -68,6 +68,10 @@ def test_properties_and_steps_cite_existing_rules() -> None:
             ended("Z-01", rules=["SNAP-2"], got="wrong state after a snapshot: 00"),
             {"state machine safety": "FAIL"},
         ),
+        (
+            ended("Z-08", rules=["MEMBERS-3"], got="served a read without a quorum: ok"),
+            {"election safety": "INCONCLUSIVE", "state machine safety": "FAIL"},
+        ),
         (ended("Z-01", rules=["SNAP-2"], got="installed=false"), {"state machine safety": "INCONCLUSIVE"}),
         (ended("Z-01", rules=["SNAP-5"], got="(4, 1)"), {"persistence": "FAIL"}),
         (ended("F-01", invariants=["W2", "W4"]), {"election safety": "FAIL", "log matching": "FAIL"}),

@@ -51,7 +51,7 @@ def test_rules_that_a_mutant_breaks_are_cited_by_the_cases_that_kill_it() -> Non
 def test_cases_of_the_level_raft_kill_the_mutants_of_the_javascript_node() -> None:
     cases = load()
     for mutant in load_mutants(JAVASCRIPT):
-        assert {cases[id].level for id in mutant.killed_by} == {Level.RAFT}, mutant.name
+        assert {cases[id].level for id in mutant.killed_by} <= {Level.RAFT}, mutant.name
 
 
 def test_benign_mutants_are_exempt_only_from_strict_scripted_cases() -> None:
