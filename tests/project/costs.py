@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import median_low
 from types import FrameType
 from typing import Any, Final
 
@@ -33,8 +32,12 @@ FILE: Final = Path(__file__).with_name("costs.toml")
 RENEW: Final = "./tools/dev run python -m tests.project.costs"
 LIBRARY: Final = f"{Path(casty.__file__).parent}/"
 SIMULATION: Final = f"{LIBRARY}testing/"
-TRIES: Final = 15
-"""How many times to measure each operation. The median hides unrelated work, such as a heartbeat."""
+TRIES: Final = 33
+"""How many times to measure each operation. The count a third of the way up is its cost.
+
+That hides unrelated work, such as a heartbeat. The median would not do: two responses arrive in separate turns
+in nearly half of the tries.
+"""
 QUIET_SECONDS: Final = 0.02
 """The virtual seconds to wait for an operation's effects on other nodes to finish."""
 
@@ -136,7 +139,7 @@ async def _counts(operation: Operation) -> Counter[tuple[str, str]]:
             await asyncio.sleep(QUIET_SECONDS)
         tries.append(meter.counts)
     keys = set().union(*tries)
-    return Counter({key: median_low(each[key] for each in tries) for key in keys})
+    return Counter({key: sorted(each[key] for each in tries)[TRIES // 3] for key in keys})
 
 
 async def _nothing() -> None:
