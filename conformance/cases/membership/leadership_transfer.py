@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from conformance.case import Harm, case
-from conformance.cases.common.membership import wait_for_leader_commit
+from conformance.cases.common.membership import ALL_ENTRIES, wait_for_leader_commit
 from conformance.cases.common.steps import (
     acknowledge_all,
     commit_put,
@@ -17,7 +17,6 @@ from conformance.cases.common.steps import (
     wait_for_entry,
     wait_for_timeout_now,
 )
-from conformance.cases.membership.inherited_changes import ALL_ENTRIES
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer

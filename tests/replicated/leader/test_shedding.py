@@ -9,6 +9,7 @@ import pytest
 
 from casty import Client, OverloadedError
 from casty.replicated.client import session
+from casty.replicated.protocol.handles import running
 from casty.testing import Cluster
 from tests.network.inside import node_of
 from tests.replicated.inside import host_of
@@ -20,12 +21,13 @@ BURST = 80
 
 @pytest.fixture
 async def work(cluster: Cluster, client: Client) -> Script:
-    """Return a script that keeps the leader busy for 20 ms and increments the count."""
+    """Return a script that keeps the leader busy for 20 ms and, unless it is a query, increments the count."""
     leader = cluster.computers.programs[host_of(cluster, await cluster.leader())]
 
     def script(actor: Scripted, ctx: Context) -> None:
         leader.process.loop.work(0.02)
-        actor.value = (actor.value or 0) + 1
+        if not running("the script").is_read_only:
+            actor.value = (actor.value or 0) + 1
 
     return script
 
