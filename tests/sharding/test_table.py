@@ -132,7 +132,7 @@ async def test_revoking_a_hosts_lease_frees_its_shards(cluster: Cluster) -> None
     ((name, token),) = host_leases_of(member).items()
     admin = system.ref("$replicas", node="n1")
     answer = await admin.ask({"op": "delete", "actor": "$shards/room", "start": b""})
-    assert answer == {"done": 0, "skipped": 1, "next": None}
+    assert answer == {"done": 0, "next": None}
     assert await admin.ask({"op": "break", "name": name, "token": token}) == {"found": True}
     assert not host_leases_of(member)
     assert not tables_of(member)["room"].hosts
