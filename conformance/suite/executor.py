@@ -80,7 +80,7 @@ def run_cases(
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True)
     settings.write(work / "settings.json")
-    ids = [case.id for case in schedule(cases, settings.level, workers)]
+    ids = [case.id for case in schedule(cases, settings, workers)]
     (work / "cases.txt").write_text("\n".join(ids) + "\n", encoding="utf-8")
     (work / "pytest.ini").write_text("[pytest]\n", encoding="utf-8")
     run = Run()
@@ -117,7 +117,7 @@ def run_cases(
     return run
 
 
-def schedule(cases: Sequence[Case], level: Level, workers: int) -> list[Case]:
+def schedule(cases: Sequence[Case], settings: Settings, workers: int) -> list[Case]:
     """Return the cases in the order in which they should start.
 
     Long cases normally come first, so that no worker idles at the end of a run. At the level `raft`, short
@@ -125,13 +125,14 @@ def schedule(cases: Sequence[Case], level: Level, workers: int) -> list[Case]:
     The `model` cases, which take longest, still start at once if that leaves a worker for the others.
     Otherwise, a single worker runs the cases in order, which is the order in which to fix their failures.
     """
+    level = settings.level
     if workers == 1 and level is not Level.RAFT:
         return list(cases)
     ordered = sorted(cases, key=_long_first)
     if level is not Level.RAFT:
         return ordered
-    searches = [case for case in ordered if case.group == "model"]
-    others = [case for case in reversed(ordered) if case.group != "model"]
+    searches = [case for case in ordered if case.group == "model" and not case.unmet_need(settings)]
+    others = [case for case in reversed(ordered) if case not in searches]
     if workers <= len(searches):
         return others + searches
     for number, search in enumerate(searches):
