@@ -91,3 +91,12 @@ def _parse_seed(seed: str | Address) -> Address:
         msg = f"the seed {seed} has no port yet; start that node before you read its `listen`"
         raise ValueError(msg)
     return parse_address(str(seed))
+
+
+def http_address(text: str) -> Address:
+    """Parse `HOST:PORT`, or a bare `PORT` on the loopback interface. Raise ValueError if it is invalid."""
+    whole = f"127.0.0.1:{text}" if text.isdecimal() else text
+    if whole.endswith(":0"):
+        # `parse_address` rejects port 0, which here means "pick a free port".
+        return parse_address(f"{whole[:-1]}1")._replace(port=0)
+    return parse_address(whole)

@@ -9,12 +9,17 @@ from pathlib import Path
 import pytest
 
 from casty import ActorSystem
+from casty.archive.shutdown import STOP_BACKUP_SECONDS, STOP_SEGMENTS_SECONDS
 from casty.cli.arguments import parse
 from casty.cli.node.settings import SETTINGS, Settings, settings_from
-from casty.cluster.shutdown import RESERVED_SECONDS, Cutoff
+from casty.cluster.shutdown import Cutoff
 from casty.monitoring.metrics import METRICS
+from casty.network.connection import LINGER_SECONDS
 from deploy_check import files, programs
 from stress.nodes import CheckError
+
+RESERVED_SECONDS = max(Cutoff) + LINGER_SECONDS + STOP_BACKUP_SECONDS + STOP_SEGMENTS_SECONDS
+"""How much longer than `shutdown_timeout` a shutdown can take. A process manager must allow for both."""
 
 DOCS = files.PAGE.parent.parent
 

@@ -20,7 +20,8 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
 )
-from casty.cluster.shutdown import RESERVED_SECONDS
+from casty.cluster.shutdown import Cutoff
+from casty.network.connection import LINGER_SECONDS
 from casty.testing import Cluster
 from casty.types import DeadLetter, Lease
 from tests.replicated.jobs import tasks
@@ -226,8 +227,7 @@ async def test_the_deadline_holds_when_nothing_finishes(
     await cluster.run_on(host, game.spawn_stuck_player)
     await start_players(system, 3600.0)
     seconds, _ = await asyncio.gather(seconds_to_stop(cluster, host), send_late())
-    archive_seconds = 15
-    assert 20 < seconds <= 1 + RESERVED_SECONDS - archive_seconds
+    assert 20 < seconds <= 1 + max(Cutoff) + LINGER_SECONDS
     assert [letter.message for letter in letters] == ["save"]
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert len(errors) == 2

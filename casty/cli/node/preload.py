@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from importlib import import_module
 
-for module in ("casty.cli.main", "casty.cli.node.run"):
+for module in ("casty.cli.main", "casty.cli.node.run", "casty.cluster.shutdown", "casty.monitoring.http"):
     import_module(module)
 # A node imports these when it first uses them.
 for module in ("concurrent.futures.thread", "encodings.idna", "locale", "shutil", "uvloop"):

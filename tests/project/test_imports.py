@@ -1,0 +1,62 @@
+"""A program loads only the parts of Casty that it uses, and a started node imports no more of them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.processes
+
+SERVER = ("casty.raft_host.host", "casty.raft.node", "casty.replicated.server", "casty.network.mesh")
+OPTIONAL = ("casty.archive", "casty.monitoring", "casty.client", "casty.conversion", "casty.cli")
+
+
+def modules_after(code: str, *arguments: str) -> set[str]:
+    script = f"import atexit, sys\natexit.register(lambda: print(*sys.modules))\n{code}"
+    output = subprocess.check_output([sys.executable, "-c", script, *arguments], encoding="utf-8")
+    return set(output.splitlines()[-1].split())
+
+
+def test_importing_the_class_of_a_node_does_not_load_its_components() -> None:
+    modules = modules_after("from casty import DistributedActorSystem")
+    assert "casty.cluster.system" in modules
+    assert modules & {*SERVER, *OPTIONAL} == set()
+
+
+@pytest.mark.parametrize("option", ["--help", "-h", "--version"])
+def test_help_and_version_load_neither_asyncio_nor_actors(option: str) -> None:
+    modules = modules_after("from casty.__main__ import run; run()", option)
+    assert "casty.cli.main" in modules
+    assert modules & {"asyncio", "ssl", "dataclasses", "msgpack", "casty.actor"} == set()
+
+
+NODE = """
+import asyncio, casty
+
+class Keyed(casty.Actor[str]):
+    def __init__(self, key, lease): ...
+    async def receive(self, msg, ctx): ...
+
+async def main():
+    system = casty.DistributedActorSystem("127.0.0.1", 0, [], 1, persistence_dir=sys.argv[1])
+    constructed = set(sys.modules)
+    async with system:
+        await system.wait_ready(60)
+        system.distribute("keyed", Keyed)
+        await system.stop(await system.spawn(Keyed, "", None))
+        assert len(system.members) == 1
+    late = [name for name in sys.modules.keys() - constructed if name.startswith("casty")]
+    assert not late, late
+
+asyncio.run(main())
+"""
+
+
+def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> None:
+    """A later import could fail for lack of file descriptors, or load the files of another version."""
+    modules = modules_after(NODE, str(tmp_path))
+    assert modules >= set(SERVER)
+    assert modules & set(OPTIONAL) == set()
