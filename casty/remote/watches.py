@@ -9,6 +9,7 @@ If both asks concern the same actor, the peer replaces the earlier one, and the 
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -28,8 +29,8 @@ class _Watchers:
     """The local callers that are waiting for the actor at one remote address to terminate."""
 
     def __init__(self) -> None:
-        self.waiting: dict[int, asyncio.Future[Terminated | None]] = {}
-        """Each caller's future, keyed by the sequence number of its ask."""
+        self.waiting: OrderedDict[int, asyncio.Future[Terminated | None]] = OrderedDict()
+        """Each waiting caller's future, keyed by the sequence number of its ask."""
         self.latest = 0
         self._replaced = 0
         """The sequence number of the latest ask that the peer replaced with a newer one."""
@@ -77,7 +78,7 @@ class RemoteWatches:
         try:
             return await watchers.waiting[number]
         finally:
-            del watchers.waiting[number]
+            watchers.waiting.pop(number, None)
 
     async def _watch(
         self, ref: ActorRef[Any], node_id: NodeId, role: Role, watcher: object, watchers: _Watchers, number: int
@@ -92,10 +93,11 @@ class RemoteWatches:
         finally:
             if number == watchers.latest:
                 del self._open[node_id, ref.address]
-        for asked, ended in watchers.waiting.items():
-            # An ask that found no actor did not replace earlier asks, which get their own replies.
-            if asked == number or (asked < number and event.reason != "unknown"):
-                resolve(ended, event)
+        # An ask that found no actor did not replace earlier asks, which get their own replies.
+        while event.reason != "unknown" and next(iter(watchers.waiting), number) < number:
+            resolve(watchers.waiting.popitem(last=False)[1], event)
+        if number in watchers.waiting:
+            resolve(watchers.waiting[number], event)
 
     async def _ask(self, ref: ActorRef[Any], node_id: NodeId, role: Role) -> Terminated:
         """Send a watch request to the actor's node, and wait for the termination event.

@@ -14,6 +14,7 @@ from tests.cluster.harness import BOUND, client, pair, within
 from tests.network.inside import routes_of
 from tests.support import seeds, settle
 from tests.support.actors import Noted
+from tests.support.growth import assert_linear, work_of
 
 
 class Watcher(Actor[ActorRef[Any]]):
@@ -80,17 +81,19 @@ async def test_no_termination_event_is_delivered_after_a_watch_has_ended(system:
     """
     watcher = Watcher()
     ref = await system.spawn(lambda: watcher)
-    for count in range(4):
+    for count in range(6):
         fragile = await system.spawn(Fragile)
         await ref.ask(fragile)
-        if count % 2:
+        if count:
             await fragile.send("stop")
-            for _ in range(count):
+            for _ in range(count - 1):
                 await asyncio.sleep(0)
         watcher.context.unwatch(fragile)
+        if not watcher.events.empty():  # the event came before the watch ended
+            assert watcher.events.get_nowait().ref == fragile
         await fragile.send("stop")
-    await settle()
-    assert watcher.events.empty()
+        await settle()
+        assert watcher.events.empty()
     last = await system.spawn(Probe[str])
     await ref.ask(last)
     await system.stop(ref)
@@ -231,3 +234,37 @@ async def test_a_remote_watch_begins_before_the_next_ask() -> None:
         with pytest.raises(ActorFailedError):
             await there.ask("fail")
         assert (await probe.expect_terminated(there)).reason == "failed"
+
+
+async def test_ending_many_watches_of_one_actor_takes_linear_work(system: ActorSystem) -> None:
+    async def work_at(count: int) -> int:
+        fragile = await system.spawn(Fragile)
+        watchers = [await system.spawn(Watcher) for _ in range(count)]
+        for watcher in watchers:
+            await watcher.ask(fragile)
+
+        async def stop_watchers() -> None:
+            for watcher in watchers:
+                await system.stop(watcher)
+            await settle()
+
+        return await work_of(stop_watchers())
+
+    await assert_linear(work_at, 100)
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("reason", ["unknown", "unreachable"])
+async def test_many_watches_of_a_missing_remote_actor_take_linear_work(reason: str) -> None:
+    async def work_at(count: int) -> int:
+        async with pair() as (a, b):
+            fragile = await b.spawn(Fragile, name="fragile")
+            remote = await a.lookup("fragile")
+            await (b.stop(fragile) if reason == "unknown" else b.shutdown())
+            await asyncio.sleep(BOUND)  # a watch costs more while the node is being dialed
+            watches = asyncio.gather(*(remote.terminated() for _ in range(count)))
+            work = await work_of(watches)
+            assert {event.reason for event in watches.result()} == {reason}
+            return work
+
+    await assert_linear(work_at, 100)
