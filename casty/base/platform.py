@@ -15,13 +15,13 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from copy import copy
 from pathlib import Path
-from queue import Queue
 from random import Random, SystemRandom
 from threading import Condition, Event, Thread  # noqa: TID251
 from typing import Protocol, cast
 
 from casty.base import native
 from casty.base.arguments import shown_value
+from casty.base.channel import Channel
 from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
 from casty.errors import ActorFailedError
@@ -92,10 +92,8 @@ class Platform:
         """Create, but do not start, a daemon thread that inherits the caller's context variables."""
         return Thread(target=copy_context().run, args=(run,), name=name, daemon=True)
 
-    def queue[T](self) -> Queue[T]:
-        # Python 3.12's SimpleQueue is faster, but `get(timeout=...)` blocks indefinitely if the deadline
-        # passes while a signal handler is running.
-        return Queue()
+    def queue[T](self) -> Channel[T]:
+        return Channel()
 
     def event(self) -> Event:
         return Event()

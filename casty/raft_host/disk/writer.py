@@ -22,10 +22,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from queue import Empty, Queue
+from queue import Empty
 from typing import NamedTuple
 
 from casty.base import platform
+from casty.base.channel import Channel
 from casty.base.histogram import Histogram
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
@@ -151,8 +152,8 @@ class LogWriter:
         self._loop = loop
         self._durable = durable
         self._failed = failed
-        self._queue: Queue[Write | None] = platform.current().queue()
-        self._finished: Queue[_Batch] = platform.current().queue()
+        self._queue: Channel[Write | None] = platform.current().queue()
+        self._finished: Channel[_Batch] = platform.current().queue()
         self._open = 0
         """Number of writes in flight."""
         self._busy_since = 0.0
@@ -196,7 +197,7 @@ class LogWriter:
 
     def _report(self) -> None:
         """Report any completed batches that have not been reported yet."""
-        while not self._finished.empty():
+        while self._finished:
             self._on_durable(self._finished.get())
 
     def _on_durable(self, batch: _Batch) -> None:
@@ -224,21 +225,13 @@ class LogWriter:
             self._thread.join()
 
     def _run(self) -> None:
-        more = True
-        while more:
-            batch, more = self._next_batch()
-            if batch and not self._write(batch):
+        while True:
+            items = [self._queue.get()]
+            while self._queue and items[-1] is not None:
+                items.append(self._queue.get())
+            batch = [write for write in items if write is not None]
+            if (batch and not self._write(batch)) or items[-1] is None:
                 return
-
-    def _next_batch(self) -> tuple[list[Write], bool]:
-        batch: list[Write] = []
-        item = self._queue.get()
-        while item is not None:
-            batch.append(item)
-            if self._queue.empty():
-                return batch, True
-            item = self._queue.get()
-        return batch, False
 
     def _write(self, batch: list[Write]) -> bool:
         began = self._uptime()

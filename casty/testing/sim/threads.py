@@ -12,9 +12,10 @@ import math
 import sys
 import traceback
 from collections.abc import Callable
-from queue import Empty, Queue
+from queue import Empty
 from threading import Condition, Event, Lock, Thread, current_thread  # noqa: TID251
 
+from casty.base.channel import Channel
 from casty.testing.sim.clock import Clock
 
 WAKE_SECONDS = 30e-6
@@ -222,19 +223,19 @@ class SimulatedThread(Thread):
         self._threads.wait_for(lambda: self._has_ended, timeout)
 
 
-class SimulatedQueue[T](Queue[T]):
+class SimulatedQueue[T](Channel[T]):
     def __init__(self, threads: Threads) -> None:
         super().__init__()
         self._threads = threads
 
-    def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
+    def put(self, item: T) -> None:
         super().put(item)
         self._threads.wake_waiters()
 
-    def get(self, block: bool = True, timeout: float | None = None) -> T:
-        if block and not self._threads.wait_for(lambda: not self.empty(), timeout):
+    def get(self, timeout: float | None = None) -> T:
+        if not self._threads.wait_for(self.__bool__, timeout):
             raise Empty
-        return super().get(block=False)
+        return super().get()
 
 
 class SimulatedEvent(Event):
