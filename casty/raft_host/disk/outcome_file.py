@@ -24,7 +24,7 @@ from casty.base.disk import Disk
 from casty.base.futures import resolve
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.threads import run_in_thread
+from casty.base.threads import CallThread, run_in_thread
 from casty.base.timer import Timer
 from casty.node.node import Node
 from casty.raft_host.apply.outcomes import FILE, Outcomes
@@ -55,6 +55,7 @@ class OutcomeFile:
         self._node = node
         self._disk = platform.current().disk or Disk()
         self._path: Path | None = None
+        self._thread: CallThread | None = None
         self._seed = 0
         self._timer = Timer(self._write_next)
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -103,6 +104,8 @@ class OutcomeFile:
             await asyncio.wait([done], timeout=CLOSE_SECONDS)
         self._timer.cancel()
         self._path = None
+        if self._thread is not None:
+            self._thread.stop()
 
     def _on_change(self) -> None:
         if self._unsaved is None and self._path is not None:
@@ -124,7 +127,8 @@ class OutcomeFile:
         update = _HEADER.pack(len(body), crc32(body, self._seed)) + body
         must_sync = self._is_closing or self._synced != indexes[1:]
         self._synced = indexes[1:]
-        writing = run_in_thread(self._write, self._path, update, self._size, must_sync)
+        self._thread = self._thread or CallThread("casty-outcomes")
+        writing = self._thread.run(partial(self._write, self._path, update, self._size, must_sync))
         writing.add_done_callback(partial(self._on_written, self._saving))
         if not self._size:
             self._rewrite_size = len(update) + max(len(update), APPENDED_BYTES_MIN)
