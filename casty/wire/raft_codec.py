@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
-from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final, assert_never
 
@@ -29,7 +28,7 @@ from casty.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
-from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId, Term
+from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId
 from casty.serialization.packing import is_array, is_map, pack
 from casty.wire.schema import (
     Shape,
@@ -37,6 +36,7 @@ from casty.wire.schema import (
     bad_payload,
     check_depth,
     check_whole,
+    is_u63,
     mistyped,
 )
 
@@ -111,10 +111,7 @@ _INSTALL_SNAPSHOT_RES: Final = Shape("INSTALL_SNAPSHOT_RES")
 _TIMEOUT_NOW: Final = Shape("TIMEOUT_NOW")
 
 
-# AppendEntries carries most of the data, so its entries are processed column by column to keep the loops in C.
-
 _KINDS: Final[Mapping[str, EntryKind]] = MappingProxyType({kind.value: kind for kind in EntryKind})
-_ENTRY: Final = itemgetter("term", "kind", "data")
 
 
 def _append_entries_payload(message: AppendEntriesRequest) -> bytes:
@@ -132,43 +129,40 @@ def _append_entries_payload(message: AppendEntriesRequest) -> bytes:
 
 def _append_entries(data: bytes) -> AppendEntriesRequest:
     term, seq, prev_log_index, prev_log_term, rows, leader_commit = _APPEND_ENTRIES_REQ.read(data)
-    entries: tuple[Entry, ...] = ()
     if not prev_log_index and prev_log_term:
         text = (
             f"APPEND_ENTRIES_REQ.prev_log_term is {prev_log_term}, but prev_log_index is 0; expected "
             "term 0 at index 0"
         )
         raise bad_payload("APPEND-9", text)
-    if rows:
-        terms, kinds, datas = _columns(rows, data)
-        # Usually all entries are commands from the current term, and both checks can be skipped.
-        if not prev_log_index or prev_log_term != term or terms.count(term) < len(terms):
-            _check_order(terms, kinds, prev_log_index, prev_log_term, term)
-        if kinds.count("command") < len(kinds):
-            _check_contents(kinds, datas, has_first=prev_log_index == 0)
-        entries = tuple(map(Entry, terms, map(_KINDS.__getitem__, kinds), datas))
+    entries = _entries(rows, data)
+    for entry in entries:
+        # Usually all entries are commands from the current term, which need no further checks.
+        if not prev_log_index or not prev_log_term == entry.term == term or entry.kind is not EntryKind.COMMAND:
+            _check_order(entries, prev_log_index, prev_log_term, term)
+            _check_contents(entries, has_first=prev_log_index == 0)
+            break
     return AppendEntriesRequest(term, seq, prev_log_index, prev_log_term, leader_commit, entries)
 
 
-def _columns(rows: list[Any], data: bytes) -> tuple[tuple[Term, ...], tuple[str, ...], tuple[bytes, ...]]:
-    """Split log entries into columns of terms, kinds and data. Raise `ProtocolError` for an invalid entry."""
-    try:
-        terms, kinds, datas = zip(*map(_ENTRY, rows), strict=True)
-        if not (
-            set(map(type, terms)) == {int}
-            and min(terms) >= 0
-            and max(terms) <= p.NUMBER_MAX
-            and _KINDS.keys() >= set(kinds)
-            and set(map(type, datas)) == {bytes}
-        ):
+def _entries(rows: list[Any], data: bytes) -> tuple[Entry, ...]:
+    """Convert the rows of the payload `data` to log entries. Raise `ProtocolError` for an invalid one."""
+    entries: list[Entry] = []
+    has_unknown_fields = False
+    for row in rows:
+        try:
+            entry = Entry(row["term"], _KINDS[row["kind"]], row["data"])
+        except (KeyError, TypeError):  # the row is not a map, a key is missing, or the kind is unknown
+            raise next(_faults(rows)) from None
+        if not is_u63(entry.term) or type(entry.data) is not bytes:
             raise next(_faults(rows))
-    except (KeyError, TypeError):  # an entry is not a map, a key is missing, or a kind is not a str
-        raise next(_faults(rows)) from None
-    if sum(map(len, rows)) > len(p.STRUCTS["entry"]) * len(rows):
+        has_unknown_fields |= len(row) > len(entry)
+        entries.append(entry)
+    if has_unknown_fields:
         if not all(type(key) is str for row in rows for key in row):
             raise bad_payload("PAYLOAD-1", "APPEND_ENTRIES_REQ.entries has a key that is not a str")
         check_depth("APPEND_ENTRIES_REQ", data)
-    return terms, kinds, datas
+    return tuple(entries)
 
 
 def _faults(rows: list[Any]) -> Iterator[ProtocolError]:
@@ -185,30 +179,27 @@ def _faults(rows: list[Any]) -> Iterator[ProtocolError]:
                 yield mistyped(f"{path}.{field.name}", row[field.name], field)
 
 
-def _check_order(
-    terms: tuple[Term, ...], kinds: tuple[str, ...], prev_log_index: int, prev_log_term: int, term: int
-) -> None:
+def _check_order(entries: tuple[Entry, ...], prev_log_index: int, prev_log_term: int, term: int) -> None:
     """Raise `ProtocolError` if no valid Raft log could contain this sequence of entries."""
-    in_order = [prev_log_term, *terms, term]
+    in_order = [prev_log_term, *(entry.term for entry in entries), term]
     if in_order != sorted(in_order):
         at = next(at for at, (one, other) in enumerate(pairwise(in_order)) if one > other)
         text = f"term {in_order[at]} at index {prev_log_index + at} is followed by term {in_order[at + 1]}"
         raise bad_payload("APPEND-9", f"APPEND_ENTRIES_REQ.entries: {text}; expected terms that never decrease")
-    if prev_log_index == 0 and kinds[0] != "members":
-        raise bad_payload(
-            "FORM-8", f"APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected a 'members' entry at index 1"
-        )
+    if prev_log_index == 0 and (kind := entries[0].kind) is not EntryKind.MEMBERS:
+        text = f"APPEND_ENTRIES_REQ.entries[0].kind is {kind}; expected a 'members' entry at index 1"
+        raise bad_payload("FORM-8", text)
 
 
-def _check_contents(kinds: tuple[str, ...], datas: tuple[bytes, ...], *, has_first: bool) -> None:
+def _check_contents(entries: tuple[Entry, ...], *, has_first: bool) -> None:
     """Raise `ProtocolError` for an invalid configuration entry, or a no-op entry that carries data."""
-    for at, (kind, data) in enumerate(zip(kinds, datas, strict=True)):
-        if kind == "members":
+    for at, (_, kind, data) in enumerate(entries):
+        if kind is EntryKind.MEMBERS:
             path = f"APPEND_ENTRIES_REQ.entries[{at}].data"
             _, _, *others = _configuration(path, data)
             if has_first and at == 0 and any(others):
                 raise bad_payload("FORM-8", f"{path} of entry 1 has non-voting servers; expected only voters")
-        elif kind == "noop" and data:
+        elif kind is EntryKind.NOOP and data:
             text = f"APPEND_ENTRIES_REQ.entries[{at}] is a noop with {len(data):,} bytes of data; expected none"
             raise bad_payload("FORM-8", text)
 
