@@ -5,6 +5,7 @@ A read barrier is the step in which a member makes sure that it has applied ever
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
@@ -45,7 +46,7 @@ async def test_only_a_sole_voter_skips_the_read_barrier(
     system = await cluster.start(size, declare)
     counter = system.ref("counter/1", Counter)
     await counter.ask(0)
-    barriers = calls_of(monkeypatch, ReadBarriers, "wait_for_store")
+    barriers = calls_of(monkeypatch, ReadBarriers, "confirm_as_leader")
     for total in range(1, 4):
         await counter.ask(1)
         assert await counter.ask(Total()) == total
@@ -61,3 +62,15 @@ async def test_a_restarted_sole_voter_replays_its_log_before_it_answers(cluster:
     await cluster.kill("n1")
     await cluster.restart("n1")
     assert await counter.ask(Total()) == 5
+
+
+async def test_a_leader_confirms_a_query_without_waiting_in_a_task(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    system = await cluster.start(3, declare)
+    counter = system.ref("counter/1", Counter)
+    await counter.ask(1)
+    await asyncio.sleep(1)
+    waits = calls_of(monkeypatch, ReadBarriers, "wait_for_store")
+    assert await counter.ask(Total()) == 1
+    assert not waits
