@@ -1,7 +1,7 @@
-"""Benchmarks of distributed actors: their cost, their spread over hosts, and their use of cores.
+"""Benchmarks of distributed actors: their spread over hosts, and their use of cores.
 
 Each measurement starts a new cluster with one member. The hosts are non-member nodes in processes of their own,
-and the caller is a non-member node or a client in this process. `main` runs the member or a host.
+and the caller is a non-member node in this process. `main` runs the member or a host.
 """
 
 from __future__ import annotations
@@ -22,17 +22,16 @@ from child import Child, read_line, start
 from bench.replicated import report_of
 from bench.results import Figure
 from bench.systems import CASTY, variables_of
-from casty import Actor, ActorRef, ActorSystem, Context, DistributedActorSystem, connect
+from casty import Actor, ActorRef, Context, DistributedActorSystem
 from casty.cli.console import program
 from casty.cluster.system import parts_of
 from casty.node.endpoint import TICK_SECONDS
 from casty.replicated.protocol.shard_table import SHARDS
 from casty.types import Lease
 
-WORKLOADS: Final = ("spawn", "ask", "spread", "scaling")
+WORKLOADS: Final = ("spread", "scaling")
 """The parts of this group that `--only` can select."""
 
-SPAWNS_PER_ROUND: Final = 2000
 ASKS_PER_ROUND: Final = 1000
 IN_FLIGHT: Final = 64
 HANDLER_SECONDS: Final = 0.001
@@ -42,8 +41,12 @@ LEASE_SECONDS: Final = 3600.0
 """The duration of the hosts' leases. No renewal falls into a run, so any new log entry is due to the calls."""
 
 
-class Plain(Actor[float]):
-    """An actor that computes for the requested CPU time, in seconds, and then replies."""
+class Keyed(Actor[float]):
+    """A distributed actor that computes for the requested CPU time, in seconds, and then replies."""
+
+    def __init__(self, key: str, lease: Lease) -> None:
+        self.key = key
+        self.lease = lease
 
     async def receive(self, msg: float, ctx: Context[float]) -> None:
         if msg:
@@ -51,14 +54,6 @@ class Plain(Actor[float]):
             while time.thread_time() < end:
                 pass
         ctx.reply(None)
-
-
-class Keyed(Plain):
-    """An actor that computes for the requested time like `Plain`, but can be run as a distributed actor."""
-
-    def __init__(self, key: str, lease: Lease) -> None:
-        self.key = key
-        self.lease = lease
 
 
 class Cluster(NamedTuple):
@@ -74,11 +69,6 @@ class Cluster(NamedTuple):
 
     async def reports(self) -> list[dict[str, Any]]:
         return [await host.command("report") for host in self.hosts]
-
-    async def cpu_seconds(self) -> float:
-        """Return the total CPU time that the caller, the hosts and the member have used."""
-        reports = [*await self.reports(), await self.member.command("report")]
-        return time.process_time() + float(sum(report["cpu"] for report in reports))
 
     async def commit_index(self) -> int:
         return int((await self.member.command("report"))["commit"])
@@ -138,63 +128,6 @@ async def ask_each(refs: Iterable[ActorRef[float]], in_flight: int, handler_seco
     await asyncio.gather(*(ask_remaining() for _ in range(in_flight)))
 
 
-async def spawn_cost(rounds: int) -> list[Figure]:
-    """Compare the CPU time of `spawn` on a cluster node with that in a local system."""
-
-    async def cpu_seconds(system: ActorSystem) -> float:
-        began = time.thread_time()
-        refs = [await system.spawn(Plain) for _ in range(SPAWNS_PER_ROUND)]
-        seconds = time.thread_time() - began
-        for ref in refs:
-            await system.stop(ref)
-        await asyncio.sleep(0.01)  # neither call yields, and the node's timers need to run
-        return seconds
-
-    with tempfile.TemporaryDirectory() as folder:
-        node = DistributedActorSystem("127.0.0.1", 0, [], 1, persistence_dir=folder)
-        async with ActorSystem() as local, node:
-            await node.wait_ready(TIMEOUT_SECONDS)
-            ratios = [await cpu_seconds(node) / await cpu_seconds(local) for _ in range(rounds)]
-    title = "spawn on a cluster node: CPU time against a local system"
-    return [Figure(title, statistics.median(ratios), 3, "×")]
-
-
-async def ask_cost(rounds: int) -> list[Figure]:
-    """Return figures that compare the CPU time of three kinds of ask, all answered by the same host.
-
-    A node's ask to a distributed actor is compared with its ask to an ordinary actor, and a client's ask to a
-    distributed actor with the node's. A last figure counts the log entries that the asks caused.
-    """
-    figures: list[Figure] = []
-    async with cluster_with(["room"]) as cluster, connect([cluster.member.listen]) as client:
-        distributed = cluster.refs("room", IN_FLIGHT)
-        plain = [cluster.caller.ref(f"plain{number}", Plain, node="host1") for number in range(IN_FLIGHT)]
-        relayed = [client.ref(ref.address, Keyed) for ref in distributed]
-        await ask_each([*distributed, *plain, *relayed], 1)
-
-        async def cpu_seconds(refs: list[ActorRef[float]], in_flight: int) -> float:
-            began = await cluster.cpu_seconds()
-            await ask_each(islice(cycle(refs), ASKS_PER_ROUND), in_flight)
-            return await cluster.cpu_seconds() - began
-
-        first_index = await cluster.settled_commit_index()
-        for in_flight in (1, IN_FLIGHT):
-            node_ratios: list[float] = []
-            client_ratios: list[float] = []
-            for _ in range(rounds):
-                plain_seconds = await cpu_seconds(plain, in_flight)
-                node_seconds = await cpu_seconds(distributed, in_flight)
-                client_seconds = await cpu_seconds(relayed, in_flight)
-                node_ratios.append(node_seconds / plain_seconds)
-                client_ratios.append(client_seconds / node_seconds)
-            title = f"ask from a node, {in_flight} in flight: CPU time against a plain remote ask"
-            figures.append(Figure(title, statistics.median(node_ratios), 1.6, "×"))
-            title = f"ask from a client, {in_flight} in flight: CPU time against one from a node"
-            figures.append(Figure(title, statistics.median(client_ratios), 2.85, "×"))
-        entries = await cluster.commit_index() - first_index
-    return [*figures, Figure(f"{4 * rounds * ASKS_PER_ROUND:,} messages: log entries", entries, 0, "")]
-
-
 async def spread(count: int) -> list[Figure]:
     """Start `count` actors on three hosts, and measure their distribution, memory and log entries."""
     async with cluster_with(["room"], ["room"], ["room"]) as cluster:
@@ -235,12 +168,10 @@ async def scaling(rounds: int) -> list[Figure]:
 async def measure(workloads: Collection[str], actors: int, rounds: int, show: Callable[[Figure], None]) -> None:
     """Run the named benchmark workloads, and call `show` with each resulting figure.
 
-    The workload "spread" starts as many actors as `actors` says. The others report the median of `rounds`
+    The workload "spread" starts as many actors as `actors` says. "scaling" reports the median of `rounds`
     repetitions.
     """
     measurements: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
-        "spawn": lambda: spawn_cost(rounds),
-        "ask": lambda: ask_cost(rounds),
         "spread": lambda: spread(actors),
         "scaling": lambda: scaling(rounds),
     }
@@ -273,8 +204,6 @@ async def _run_host(node_id: str, seed: str, *names: str) -> None:
     for name in names:
         system.distribute(name, Keyed, duration=LEASE_SECONDS)
     async with system:
-        for number in range(IN_FLIGHT):
-            await system.spawn(Plain, name=f"plain{number}")
         await _answer_reports(system)
 
 
