@@ -1,6 +1,6 @@
 """Find the mutable objects that a stored value holds in several places, so that each stays one object. Pure.
 
-The functions take the list that `ValueCodec.encode_noting` fills, which has an item for each occurrence.
+The functions take the list that `ValueCodec.encode` fills as `seen`, which has an item for each occurrence.
 """
 
 from __future__ import annotations
@@ -35,5 +35,5 @@ def splits_an_object(codec: ValueCodec, encoded: Iterable[bytes], original: list
     objects: dict[int, object] = {}
     decoded: list[object] = []
     for data in encoded:
-        codec.encode_noting(codec.decode_sharing(data, objects), decoded)
+        codec.encode(codec.decode_sharing(data, objects), seen=decoded)
     return repetitions(decoded) < repetitions(original)

@@ -68,7 +68,7 @@ def test_shared_objects_stay_shared(seed):
         shared = random.choice([[], Box(new_value(random, 1)), {"key": new_value(random, 1)}])
         rows = [Options(value=shared, tags=[shared]) for _ in range(random.choice([1, 6]))]
         seen = []
-        codec.encode_noting(rows, seen)
+        codec.encode(rows, seen=seen)
         assert sum(each is shared for each in seen) == 2 * len(rows)
         objects = {}
         attributes = [codec.encode_sharing(value, {id(shared): 5}) for value in (rows, shared)]

@@ -112,14 +112,13 @@ class TableState[K, V]:
         return self._rows.data.get(self._rows.prefix + encoded_key)
 
     def row_at(self, encoded_key: bytes) -> tuple[K, V] | None:
-        if encoded_key not in self.touched and self._rows is not None:
-            row = self.stored_row(encoded_key)
-            if row is not None:
-                key, value = split_row(row)
-                self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
-                if self.on_load is not None:
-                    self.on_load(encoded_key, self.touched[encoded_key][1], value)
-        return self.touched.get(encoded_key)
+        row = self.touched.get(encoded_key)
+        if row is None and self._rows is not None and (stored := self.stored_row(encoded_key)) is not None:
+            key, value = split_row(stored)
+            row = self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
+            if self.on_load is not None:
+                self.on_load(encoded_key, row[1], value)
+        return row
 
     def detached_value(self, encoded_key: bytes, copy: Callable[[V], V]) -> V:
         """Return the value of an existing row as a new object, whose changes are not saved.
@@ -252,7 +251,7 @@ class TableState[K, V]:
             writes.keys[prefix + encoded_key] = None
         for encoded_key, (key, value) in self.touched.items():
             row = pack([encode(key), encode(value)])
-            if row != self.stored_row(encoded_key):
+            if encoded_key in self.added or row != self.stored_row(encoded_key):
                 writes.keys[prefix + encoded_key] = row
 
 

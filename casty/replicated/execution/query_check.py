@@ -141,7 +141,7 @@ class QueryCheck:
     def _encode(self, value: object, mutables: list[object]) -> bytes | None:
         """Encode a value, or return None. A value that an earlier release stored may be readable only."""
         try:
-            return self._codec.encode_noting(value, mutables)
+            return self._codec.encode(value, seen=mutables)
         except SerializationError:
             return None
 
