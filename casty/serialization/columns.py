@@ -210,7 +210,7 @@ class ColumnWriter:
         encoder = self._encoder
         if records == RECORD_DEPTH_MAX or codec.other_slots:
             return None
-        if may_have_other_attributes(codec) and not set[str]().union(*map(vars, items)) <= codec.names:
+        if may_have_other_attributes(codec) and codec.names.union(*map(vars, items)) != codec.names:
             return None
         parts = codec.columns_of(items)
         if parts is None:
