@@ -15,7 +15,7 @@ import pytest
 
 import casty
 from casty import DistributedActorSystem
-from casty.cli.admin.backup import log_of_restore
+from casty.cli.admin.restore import log_of_restore
 from casty.cli.main import main
 from casty.cluster.backup_file import open_backup
 from casty.cluster.system import parts_of

@@ -60,3 +60,14 @@ def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> 
     modules = modules_after(NODE, str(tmp_path))
     assert modules >= set(SERVER)
     assert modules & set(OPTIONAL) == set()
+
+
+@pytest.mark.parametrize("module", ["restore", "export"])
+def test_a_command_that_needs_no_cluster_loads_no_server(module: str) -> None:
+    modules = modules_after(f"import casty.cli.admin.{module}")
+    assert modules & {"casty.raft_host.host", "casty.replicated.server", "rich"} == set()
+
+
+def test_a_command_that_calls_a_cluster_loads_no_archive() -> None:
+    modules = modules_after("import casty.cli.admin.run")
+    assert modules & {"casty.archive.restore", "casty.archive.archiver", "casty.conversion"} == set()

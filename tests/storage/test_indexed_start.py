@@ -9,7 +9,7 @@ from zlib import crc32
 
 import pytest
 
-from casty.cli.admin.backup import run_offline
+from casty.cli.admin.restore import run_offline
 from casty.cli.exit_status import EXIT_CONFIG
 from casty.errors import UnusableStorageError
 from casty.storage.files import FileStorage

@@ -6,29 +6,20 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, Literal, Self
-
-from rich.progress import (
-    BarColumn,
-    Progress,
-    ProgressColumn,
-    TaskProgressColumn,
-    TextColumn,
-    TimeRemainingColumn,
-)
-from rich.table import Column
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from casty.base.stalls import stall_timeout
 from casty.base.text import in_units, printable
 from casty.cli.console import is_live
 from casty.cli.output import escape, warn
-from casty.cli.terminal import open_console
-from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, NotExecutedError
 from casty.node.status import NodeStatus
 from casty.raft_host.calls.log_service import checked
 from casty.replicated.protocol.requests import REPLICAS_SERVICE
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 REDRAW_SECONDS = 0.2
 """Minimum interval between updates on a terminal."""
@@ -115,13 +106,18 @@ class ProgressLine:
 
 
 def _new_display(*, has_bar: bool) -> Progress:
-    text = TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
-    columns: list[str | ProgressColumn] = [text]
+    from rich import progress
+    from rich.table import Column
+
+    from casty.cli.terminal import open_console
+
+    text = progress.TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
+    columns: list[str | progress.ProgressColumn] = [text]
     if has_bar:
-        bar = BarColumn(_BAR_WIDTH, table_column=Column(no_wrap=True))
-        remaining = TimeRemainingColumn(compact=True, table_column=Column(no_wrap=True))
-        columns += [bar, TaskProgressColumn(), remaining, "left"]
-    return Progress(
+        bar = progress.BarColumn(_BAR_WIDTH, table_column=Column(no_wrap=True))
+        remaining = progress.TimeRemainingColumn(compact=True, table_column=Column(no_wrap=True))
+        columns += [bar, progress.TaskProgressColumn(), remaining, "left"]
+    return progress.Progress(
         *columns,
         console=open_console(sys.stderr),
         auto_refresh=False,
@@ -151,6 +147,8 @@ async def run_scan(
 
     Raises NotExecutedError after `seconds` without progress.
     """
+    from casty.cluster.admin import status_of  # the commands without a cluster must not load the server
+
     parts = parts_of(system)
     failures = 0
     is_scanning = False

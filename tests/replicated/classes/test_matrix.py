@@ -12,7 +12,7 @@ import pytest
 
 import casty
 from casty import DistributedActorSystem
-from casty.cli.admin.backup import log_of_restore
+from casty.cli.admin.restore import log_of_restore
 from casty.raft.types import NodeId
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.storage.files import FileStorage

@@ -21,7 +21,7 @@ from casty import (
     ReplicatedContext,
 )
 from casty.base import platform
-from casty.cli.admin.backup import log_of_restore
+from casty.cli.admin.restore import log_of_restore
 from casty.cli.admin.status import fetch_report, format_report
 from casty.raft.types import NodeId, Snapshot
 from casty.raft_host.disk.restore import begin_new_cluster

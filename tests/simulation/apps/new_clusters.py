@@ -7,8 +7,9 @@ from pathlib import Path
 
 from casty import ChangeRefusedError, DistributedActorSystem
 from casty.archive.timelines import OwnerId
-from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_restore
+from casty.cli.admin.backup import _snapshot_of, _sources
 from casty.cli.admin.repairs import ask
+from casty.cli.admin.restore import _log_after, log_of_restore
 from casty.cli.admin.status import fetch_cluster_report
 from casty.cluster.admin import CLUSTER_SERVICE
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
