@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import casty
+from casty.client.thread import ClientThread
 from casty.types import BlockingClient
 from tests.client.actors import Add, Counter, Do, Get, request_id
 from tests.client.member import members
@@ -105,6 +106,17 @@ async def test_blocking_client_works_inside_a_running_event_loop(client: Blockin
         assert client.ref("counter/notebook", Counter).ask(Add()) == 1
     assert list(client.keys("counter", prefix="notebook")) == ["notebook"]
     assert asyncio.get_event_loop() is loop
+
+
+def test_keys_cross_threads_a_page_at_a_time(client: BlockingClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = [f"paged-{number:02}" for number in range(20)]
+    for key in keys:
+        client.ref(f"counter/{key}", Counter).ask(Add(), timeout=BOUND)
+    posted = []
+    post = ClientThread.post
+    monkeypatch.setattr(ClientThread, "post", lambda *arguments: posted.append(post(*arguments)))
+    assert list(client.keys("counter", prefix="paged-", timeout=BOUND)) == keys
+    assert len(posted) == 2  # the page, and the end
 
 
 def test_one_client_serves_several_event_loops(client: BlockingClient) -> None:

@@ -20,8 +20,8 @@ from casty.serialization.packing import unpack
 
 def read_changes(
     client: ActorClient, name: str, query: object, after: str | None
-) -> AsyncGenerator[Change[Any]]:
-    """Implement `Client.changes`, validating the arguments before iteration starts."""
+) -> AsyncGenerator[list[Change[Any]]]:
+    """Return the pages of `Client.changes`, validating the arguments before iteration starts."""
     if not is_query(query):
         raise TypeError(f"changes() takes a Query, not a {type(query).__qualname__}; subclass casty.Query")
     try:
@@ -32,12 +32,12 @@ def read_changes(
         raise ValueError(
             f"`after` must be None or a cursor from an earlier changes() item, not {shown(after)}"
         ) from None
-    return _items(client, name, query, cursor)
+    return _pages(client, name, query, cursor)
 
 
-async def _items(
+async def _pages(
     client: ActorClient, name: str, query: object, cursor: bytes | None
-) -> AsyncGenerator[Change[Any]]:
+) -> AsyncGenerator[list[Change[Any]]]:
     data, context = await client.begin_reading("changes()", query)
     is_up_to_date = False
     while True:
@@ -49,11 +49,10 @@ async def _items(
         if response.status != OK:
             client.reply_in(response, name, query)
         items, end, is_up_to_date = cast("list[Any]", unpack(response.data))
-        for item_cursor, key, status, answer in items:
-            yield await _item(client, name, query, key, Response(status, answer), item_cursor.hex())
+        yield [await _item(client, name, query, key, Response(*reply), at.hex()) for at, key, *reply in items]
         cursor = end
         if is_up_to_date:
-            yield UpToDate(end.hex())
+            yield [UpToDate(end.hex())]
 
 
 async def _item(
