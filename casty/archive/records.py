@@ -128,7 +128,8 @@ class OwnerRecords:
         for timeline in timelines:
             if timeline.owner is not None and timeline not in self._labeled:
                 with contextlib.suppress(OSError):
-                    self._create_label(_record_name(timeline.number), _label_of(timeline))
+                    fields = [timeline.owner, timeline.start_time, *(timeline.restored_from or ())]
+                    self._create_label(_record_name(timeline.number), ".".join(map(str, fields)))
                     self._labeled.add(timeline)
 
     def mark_conflict(self, timeline: Timeline, reporter: OwnerId) -> None:
@@ -315,10 +316,6 @@ def _encode_timeline(timeline: Timeline) -> bytes:
         "restored_from": timeline.restored_from,
     }
     return json.dumps(fields).encode()
-
-
-def _label_of(timeline: Timeline) -> str:
-    return ".".join(map(str, [timeline.owner, timeline.start_time, *(timeline.restored_from or ())]))
 
 
 def _decode_timeline(number: int, fields: object) -> Timeline:
