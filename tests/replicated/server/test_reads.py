@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty import DistributedActorSystem, NotSentError, Query, ReplicatedActor, ReplicatedContext
 from casty.raft_host.calls.read_barriers import ReadBarriers
+from casty.raft_host.members.disk_quota import DiskQuota
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of
 
@@ -74,3 +75,16 @@ async def test_a_leader_confirms_a_query_without_waiting_in_a_task(
     waits = calls_of(monkeypatch, ReadBarriers, "wait_for_store")
     assert await counter.ask(Total()) == 1
     assert not waits
+
+
+async def test_a_leader_that_cannot_commit_its_first_entry_refuses_a_query(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its followers answer heartbeats, so it keeps leading. A query that it held would keep its quota."""
+    system = await cluster.start(3, declare)
+    counter = system.ref("counter/1", Counter)
+    await counter.ask(1)
+    monkeypatch.setattr(DiskQuota, "accept_entries", lambda quota, request: None)
+    await cluster.kill(await cluster.leader())
+    with pytest.raises(NotSentError, match="no leader confirmed the read"):
+        await counter.ask(Total(), timeout=20)
