@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import sys
 import tempfile
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -42,9 +45,27 @@ class Row(NamedTuple):
         return f"{self.title:<48}{self.size:>7,}{usual:>10,.1f} µs{large:>10,.1f} µs{growth:>7.1f} ×{flag}"
 
 
+@contextmanager
+def one_processor() -> Generator[None]:
+    """Keep this thread, and those that it starts, on one processor. Only Linux can do so.
+
+    The member shares its interpreter lock with the threads of a blocking client. Passing that lock between
+    processors would add up to 80 % to their rows, depending on where the threads happen to run.
+    """
+    if sys.platform == "linux":
+        allowed = os.sched_getaffinity(0)
+        os.sched_setaffinity(0, {max(allowed)})
+        try:
+            yield
+        finally:
+            os.sched_setaffinity(0, allowed)
+    else:
+        yield
+
+
 async def run(workload: Workload, interface: str, size: int) -> dict[str, float]:
     """Run a workload on a new cluster, and return the CPU seconds of each of its rows."""
-    with tempfile.TemporaryDirectory() as folder:
+    with one_processor(), tempfile.TemporaryDirectory() as folder:
         site = Site(interface, Path(folder))
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
