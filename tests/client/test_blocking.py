@@ -51,7 +51,7 @@ def run_program(name: str, seed: str) -> None:
 @pytest.mark.extended
 def test_blocking_client_has_the_same_methods_as_the_async_client(client: BlockingClient) -> None:
     """[ACTOR-68] Results and errors match too. Only the async client has workers and dead letters."""
-    assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
+    assert {name for name in dir(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
         "worker",
         "dead_letter_count",
     }

@@ -63,6 +63,7 @@ def test_the_committed_snapshots_cover_submodules_and_mixins(monkeypatch: pytest
     public = {path: value for path, value in PUBLIC.items() if path != "casty.testing.Probe"}
     problems = api.check(public, casty.__version__, api.SNAPSHOTS, api.CHANGELOG.read_text(encoding="utf-8"))
     assert {problem.partition(":")[0] for problem in problems} == {
+        "casty.Client.lease",
         "casty.DistributedActorSystem.lease",
         "casty.testing.Probe",
     }
