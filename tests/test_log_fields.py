@@ -1,4 +1,4 @@
-"""The fields `node`, `actor` and `peer` of log records (docs/operations/tracing.md)."""
+"""The fields `node`, `actor` and `peer` of log records (docs/operations/monitor.md)."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
 async def test_log_format_from_the_tracing_guide_works_for_casty_and_application_records(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text(encoding="utf-8"))["fields"][0])[
+    handler = namespace(blocks((DOCS / "operations" / "monitor.md").read_text(encoding="utf-8"))["fields"][0])[
         "handler"
     ]
     try:

@@ -1,4 +1,4 @@
-"""`casty.otel` with the real SDK (docs/operations/tracing.md)."""
+"""`casty.otel` with the real SDK (docs/operations/monitor.md)."""
 
 from __future__ import annotations
 
@@ -317,7 +317,7 @@ async def test_tracing_guide_example_uses_the_global_tracer_provider(
     traces: Traces, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
-    page = blocks((DOCS / "operations" / "tracing.md").read_text(encoding="utf-8"))
+    page = blocks((DOCS / "operations" / "monitor.md").read_text(encoding="utf-8"))
     assert page.keys() == {"context", "spans", "fields"}  # test_pages.py finds the tests of the others
     async with namespace(page["spans"][0])["create_system"]() as system:
         await (await system.spawn(Mail, name="mail")).ask("hello")

@@ -31,7 +31,7 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]
 
 def metrics() -> Iterator[str]:
     yield "# Metrics\n"
-    yield "See [Monitoring](../operations/monitoring.md) for how to collect these metrics. Nodes omit metrics"
+    yield "See [Monitoring](../operations/monitor.md) for how to collect these metrics. Nodes omit metrics"
     yield "that don't apply, such as disk usage on an in-memory node. Counters reset when a node restarts.\n"
     yield from table(
         ("name", "type", "labels", "meaning"),

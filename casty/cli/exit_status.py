@@ -1,4 +1,4 @@
-"""The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations/status.md)."""
+"""The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations/monitor.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the commands of `operations/restore-runbooks.md` in a shell, with a directory as the archive.
+"""Runs the commands of `operations/restore.md` in a shell, with a directory as the archive.
 
 `tests/archive/s3` repeats these tests with an S3 bucket.
 """
@@ -38,7 +38,7 @@ pytestmark = [
 
 CLUSTER: Final = "shop-prod"
 """The name of the production cluster in the manual."""
-PAGE: Final = (DOCS / "operations" / "restore-runbooks.md").read_text()
+PAGE: Final = (DOCS / "operations" / "restore.md").read_text()
 PYTHON_BLOCKS: Final = {name: code for name, code, _ in BLOCK.findall(PAGE)}
 
 SHOP: Final = """

@@ -181,7 +181,7 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     system.worker(Export, export)
     await enqueue_with_keys(system, {"acme": [Export(2024), Export(2025), Export(2026)]})
     await asyncio.sleep(5.5)
-    page = (DOCS / "operations" / "jobs.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides" / "jobs.md").read_text(encoding="utf-8")
     commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
     assert len(commands) == 6
     last = ""

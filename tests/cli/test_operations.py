@@ -29,7 +29,7 @@ MINIMAL = ROOT / "conformance" / "minimal"
 
 @pytest.mark.extended
 async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path) -> None:
-    """Each exit status has one meaning (casty/docs/operations/status.md)."""
+    """Each exit status has one meaning (casty/docs/operations/monitor.md)."""
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "notes").write_text("no backup")
     async with node(tmp_path, *ALONE) as n1:

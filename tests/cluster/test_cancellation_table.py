@@ -24,7 +24,7 @@ from casty import Actor, ActorSystem, Context, DistributedActorSystem
 from casty.testing import Cluster
 from tests.support import run
 
-PAGE = Path(casty.__file__).parent / "docs" / "reference" / "cancellation.md"
+PAGE = Path(casty.__file__).parent / "docs" / "reference" / "process.md"
 SETTLE_SECONDS = 1.0
 SEEDS = ["127.0.0.1:4000"]
 NOT_SIMULATED = {"BlockingRef.ask_async", "BlockingRef.observe_async", "DistributedActorSystem.serve_http"}

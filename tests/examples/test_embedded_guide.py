@@ -15,7 +15,7 @@ from tests.support import DOCS
 
 pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
-PAGE = (DOCS / "guides" / "embedded.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "guides" / "application.md").read_text(encoding="utf-8")
 LIKES, WEB, RESUME, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
 START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
 MAKE_DIRECTORY, SERVE = START.splitlines()

@@ -8,7 +8,7 @@ from importlib import resources
 from casty.monitoring.json_output import ListedBacklog, ListedClass, ListedJob, ListedLetter
 from casty.monitoring.report import Report
 
-PAGE = resources.files("casty").joinpath("docs/operations/status.md").read_text(encoding="utf-8")
+PAGE = resources.files("casty").joinpath("docs/operations/monitor.md").read_text(encoding="utf-8")
 STATUS_TABLE, JOBS_TABLE = PAGE.partition("### JSON output")[2].split("`casty actors jobs --json`")
 
 

@@ -68,8 +68,8 @@ def test_the_worker_unit_takes_its_settings_from_the_environment() -> None:
     [
         ("deploy/casty.service", "TimeoutStopSec="),
         ("deploy/chart/templates/_helpers.tpl", "terminationGracePeriodSeconds: "),
-        ("operations/container.md", "--stop-timeout "),
-        ("operations/restore-runbooks.md", "--stop-timeout "),
+        ("operations/deploy.md", "--stop-timeout "),
+        ("operations/restore.md", "--stop-timeout "),
     ],
 )
 def test_the_grace_period_covers_the_deadline_of_a_shutdown(path: str, setting: str) -> None:

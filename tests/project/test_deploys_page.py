@@ -1,4 +1,4 @@
-"""Each row of `reference/schema-changes.md` is deployed to the shop and rolled back, in virtual time."""
+"""Each row of `operations/upgrade.md` is deployed to the shop and rolled back, in virtual time."""
 
 from __future__ import annotations
 

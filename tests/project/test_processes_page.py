@@ -15,7 +15,7 @@ from tests.support import DOCS
 
 pytestmark = pytest.mark.extended
 
-PAGE = (DOCS / "guides" / "processes.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "guides" / "workflows.md").read_text(encoding="utf-8")
 BLOCKS = "trip", "fan_out"
 
 

@@ -16,8 +16,7 @@ from bench.table import format_duration, title_of
 
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
-PAGE: Final = "casty/docs/reference/limits.md"
-CAPACITY_PAGE: Final = "casty/docs/operations/capacity.md"
+PAGE: Final = "casty/docs/reference/performance.md"
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 

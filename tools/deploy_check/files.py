@@ -12,7 +12,7 @@ import yaml
 
 DEPLOY: Final = Path(__file__).resolve().parents[2] / "casty" / "docs" / "deploy"
 CHART: Final = DEPLOY / "chart"
-PAGE: Final = DEPLOY.parent / "operations" / "alerts.md"
+PAGE: Final = DEPLOY.parent / "operations" / "monitor.md"
 MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
 
 

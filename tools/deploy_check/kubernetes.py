@@ -1,4 +1,4 @@
-"""Runs the commands of `operations/kubernetes.md` in real pods, while a customer places orders.
+"""Runs the commands of `operations/deploy.md` in real pods, while a customer places orders.
 
 After each step, the shop must ship a new order, and must still have every order that it has acknowledged.
 New versions of the shop are mounted from ConfigMaps, so that the check needs one image and no registry.
@@ -65,7 +65,7 @@ def check_kubernetes(folder: Path, *, kubeconfig: Path, image: str, archive_env:
 
 def blocks_under(heading: str, language: str = "sh") -> list[str]:
     """Return the code blocks under a heading of the Kubernetes page, with the chart's path made absolute."""
-    page = (DOCS / "operations" / "kubernetes.md").read_text(encoding="utf-8")
+    page = (DOCS / "operations" / "deploy.md").read_text(encoding="utf-8")
     section = page.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     section = section.replace("casty/docs/deploy/chart", shlex.quote(str(CHART)))
     return re.findall(rf"(?s)```{language}\n(.*?)```", section)

@@ -7,8 +7,8 @@ from typing import Final, Literal, NamedTuple
 
 from tests.support import DOCS
 
-REFERENCE: Final = (DOCS / "reference" / "schema-changes.md").read_text(encoding="utf-8")
-GUIDE: Final = (DOCS / "guides" / "deploys.md").read_text(encoding="utf-8")
+REFERENCE: Final = (DOCS / "operations" / "upgrade.md").read_text(encoding="utf-8")
+GUIDE: Final = (DOCS / "operations" / "upgrade.md").read_text(encoding="utf-8")
 
 type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]

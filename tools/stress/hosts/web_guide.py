@@ -23,7 +23,7 @@ urlpatterns: list[object] = []
 
 
 def add_views(client: casty.types.BlockingClient) -> None:
-    guide = (DOCS / "guides" / "web.md").read_text(encoding="utf-8")
+    guide = (DOCS / "guides" / "clients.md").read_text(encoding="utf-8")
     blocks = dict(re.findall(r"<!-- test: (\w+) -->\n```python\n(.*?)```", guide, re.DOTALL))
     views: dict[str, Any] = {"__name__": "views", "client": client}
     exec(blocks["django"], views)

@@ -1,4 +1,4 @@
-# See ../../operations/kubernetes.md for instructions. RELEASE stands for the name of the Helm release.
+# See ../../operations/deploy.md for instructions. RELEASE stands for the name of the Helm release.
 
 # Your application's image, derived from Casty's Containerfile. The repository and the tag are required.
 image:
