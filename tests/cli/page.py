@@ -1,6 +1,6 @@
 """Run the commands in `casty/docs/operations/`, with a directory standing in for each machine.
 
-The pages share one cluster, in the order of their index.
+The pages share one cluster, in the order of `PAGES`.
 `python -m tests.cli.page` writes the output into the pages. `test_docs.py` compares it.
 """
 
@@ -35,7 +35,15 @@ from tests.processes.nodes import BOUND, NodeProcess, node
 from tests.support import DOCS, run
 
 FOLDER = DOCS / "operations"
-PAGES = [FOLDER / name for name in re.findall(r"^- \[.*?\]\((.*?)\)", (FOLDER / "index.md").read_text(), re.M)]
+PAGES = [
+    FOLDER / "start.md",
+    FOLDER / "monitor.md",
+    FOLDER / "maintain.md",
+    FOLDER / "upgrade.md",
+    FOLDER / "backup.md",
+    FOLDER / "restore.md",
+]
+"""The pages with `console` blocks. Each continues with the cluster that the previous one left."""
 
 STEP = re.compile(
     r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]*)-->\n)?```console\n(?P<commands>.*?)```", re.DOTALL
