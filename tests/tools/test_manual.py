@@ -14,7 +14,7 @@ REFERENCE = DOCS / "reference"
 
 
 def test_the_reference_describes_each_public_name_once() -> None:
-    blocks = [block for page in REFERENCE.glob("api/*.md") for block in api.BLOCK.findall(page.read_text())]
+    blocks = api.BLOCK.findall((REFERENCE / "api.md").read_text())
     grouped = [f"{api.GROUPED_CLASS}.{member}" for member in api.public_members(api.GROUPED_CLASS)]
     assert sorted(" ".join(blocks).split()) == sorted([*api.PUBLIC, *grouped])
 
