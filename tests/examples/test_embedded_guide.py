@@ -11,13 +11,17 @@ import aiohttp
 import pytest
 
 from tests.examples.terminal import Terminal, output_of, running
+from tests.project.documents import blocks
 from tests.support import DOCS
 
 pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "application.md").read_text(encoding="utf-8")
-LIKES, WEB, RESUME, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
-START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
+CODE = {name: code.strip() for name, (code, _) in blocks(PAGE).items()}
+LIKES, WEB, RESUME = CODE["likes"], CODE["web"], CODE["resume"]
+WITH_PORT, AS_CLIENT = CODE["with_port"], CODE["as_client"]
+SECTION = PAGE.partition("## Embed Casty in your application")[2].partition("## Debug an actor")[0]
+START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", SECTION, re.DOTALL)
 MAKE_DIRECTORY, SERVE = START.splitlines()
 WITHOUT_PORT = 'casty.embedded("data", setup, archive="backups")'
 

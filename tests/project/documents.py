@@ -11,11 +11,7 @@ from tests.support import DOCS, ROOT
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
-TESTED_SEPARATELY = (
-    "clients.md",  # test_clients_page.py
-    "embedded.md",  # tests/examples/test_embedded_guide.py
-    "workflows.md",  # tests/workflow/test_guide.py
-)
+TESTED_SEPARATELY = ("workflows.md",)  # tests/workflow/test_guide.py checks its blocks.
 GUIDE = "".join(page.read_text(encoding="utf-8") for page in PAGES if page.name not in TESTED_SEPARATELY)
 """`test_pages.py` checks that each code block in this text has a test."""
 

@@ -9,7 +9,7 @@ import pytest
 import tickets
 import visits
 from tests.cluster.harness import cluster
-from tests.project.documents import BLOCK, blocks, namespace
+from tests.project.documents import blocks, namespace
 from tests.support import DOCS
 
 PAGE = (DOCS / "guides" / "clients.md").read_text()
@@ -17,8 +17,7 @@ PAGE = (DOCS / "guides" / "clients.md").read_text()
 
 @pytest.mark.real_time
 async def test_both_clients_count_visits() -> None:
-    assert [name for name, _, _ in BLOCK.findall(PAGE)] == ["connect", "blocking", "followers"]
-    code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking"][0]
+    code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking_client"][0]
     names = namespace(code)
     async with cluster(1, cluster="casty") as (system,):
         visits.setup(system)
