@@ -175,13 +175,13 @@ def check_node(python: Path, folder: Path) -> None:
 
 
 def check_readme(python: Path, folder: Path) -> None:
-    """Check that the README's replicated actor keeps its balance between two runs."""
+    """Check that the README's nodes apply its command, and replay it in a second run."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    (code,) = re.findall(r"<!-- test: replicated -->\n```python\n(.*?)```", readme, re.DOTALL)
-    (folder / "bank.py").write_text(code, encoding="utf-8")
-    balances = [run(python, "bank.py", cwd=folder).strip() for _ in range(2)]
-    if balances != ["50", "100"]:
-        sys.exit(f"the README's replicated actor printed {balances} instead of 50 and 100")
+    (code,) = re.findall(r"<!-- test: raft -->\n```python\n(.*?)```", readme, re.DOTALL)
+    (folder / "cluster.py").write_text(code, encoding="utf-8")
+    counts = [run(python, "cluster.py", cwd=folder).count("applied") for _ in range(2)]
+    if counts != [3, 6]:
+        sys.exit(f"the README's nodes applied {counts} commands in two runs, instead of 3 and 6")
 
 
 def check_missing_extra(python: Path, folder: Path) -> None:

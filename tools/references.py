@@ -73,7 +73,7 @@ def _node_settings() -> Iterator[Sequence[str]]:
 
 def options() -> Iterator[str]:
     yield "# Options\n"
-    yield "See the [API reference](api/index.md) for each option's type.\n"
+    yield "See the [API reference](api.md) for each option's type.\n"
     yield "## `ActorSystem`\n"
     yield from _keywords(ActorSystem, ActorSystem)
     yield "\n## `DistributedActorSystem`\n\nThis class also accepts every `ActorSystem` option.\n"
@@ -112,7 +112,7 @@ def errors() -> Iterator[str]:
     yield "# Errors\n"
     yield "Casty's errors derive from `CastyError`; arrows in the table mark subclasses. Derive your business"
     yield "errors from `ApplicationError`, which is not a `CastyError`. See the"
-    yield "[API reference](api/exceptions.md) for full descriptions and attributes.\n"
+    yield "[API reference](api.md#exceptions) for full descriptions and attributes.\n"
     yield "Casty raises one `ApplicationError` itself: `DuplicateError`, if a message would give two actors"
     yield "the same entry in a unique index. The message then has no effect.\n"
     yield "`error.effect` tells you whether the failed call took effect:\n"

@@ -21,7 +21,7 @@ from casty import CommitUncertainError, NotExecutedError, StorageError, SystemSt
 from casty.types import LogPosition
 from kvstore import WINDOW_ENTRIES, Store
 from tests.cluster.harness import free_port
-from tests.examples.pages import EXAMPLES, block_of
+from tests.examples.pages import EXAMPLES, block_of, text_of
 from tests.examples.terminal import Terminal, running
 from tests.processes.nodes import BOUND
 
@@ -273,8 +273,7 @@ def commands_on_free_ports() -> dict[str, list[str]]:
 
 async def check_the_requests_on_the_page(ports: list[int]) -> None:
     """Send each request in the page's table to another member than the one before."""
-    page = (EXAMPLES / "kvstore.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| `(.+?)` \| `(.+?)` \|", page, re.MULTILINE)
+    rows = re.findall(r"^\| `(.+?)` \| `(.+?)` \|", text_of("kvstore"), re.MULTILINE)
     assert rows
     for number, (request, reply) in enumerate(rows):
         async with connected(ports[number % len(ports)]) as client:

@@ -1,4 +1,4 @@
-"""Tests that run the programs of the README and the manual's home page as scripts, the way a reader would."""
+"""Tests that run the README's program, and others that a new user writes first, as scripts."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import casty
+from tests.examples.programs import BANK, BANK_CLIENT, BANK_CLUSTER, HELLO
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
 from tests.project.documents import BLOCK, README, blocks
 from tests.support import DOCS, ROOT, without_key_leak_warning
@@ -35,7 +36,7 @@ runpy.run_path("bank.py", {"print": print_and_crash}, "__main__")
 
 
 def test_every_program_is_tested() -> None:
-    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "raft", "replicated", "cluster"]
+    assert [name for name, _, _ in BLOCK.findall(README)] == ["raft"]
 
 
 def test_no_code_block_scrolls_sideways() -> None:
@@ -56,13 +57,12 @@ def test_home_page_and_package_describe_casty_as_the_readme_does() -> None:
 
 
 async def test_local_actor_prints_its_greeting(tmp_path: Path) -> None:
-    (tmp_path / "hello.py").write_text(PROGRAMS["local"][0])
+    (tmp_path / "hello.py").write_text(HELLO)
     assert await output_of("python hello.py", tmp_path) == "Hello, world!"
 
 
 @pytest.mark.slow
 async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp_path: Path) -> None:
-    (tmp_path / "hello.py").write_text(PROGRAMS["local"][0])
     (tmp_path / "nodes.py").write_text(PROGRAMS["raft"][0])
     (quoted,) = re.findall(r"`n2 (applied [^`]+)`", README)
     applied = [f"{node} {quoted}" for node in ("n1", "n2", "n3")]
@@ -73,7 +73,7 @@ async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp
 
 async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
     """[ACTOR-98]"""
-    (tmp_path / "bank.py").write_text(PROGRAMS["replicated"][0])
+    (tmp_path / "bank.py").write_text(BANK)
     crashed = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", KILL_AT_PRINT], cwd=tmp_path, capture_output=True, text=True
     )
@@ -82,21 +82,12 @@ async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -
     assert await output_of("python bank.py", tmp_path) == "100"
 
 
-def test_home_page_begins_with_the_first_two_programs_of_the_readme() -> None:
-    """The copies must be exact, because only the README's programs are run."""
-    page = (DOCS / "index.md").read_text(encoding="utf-8")
-    assert [name for name, _, _ in BLOCK.findall(page)] == ["local", "raft"]
-    for name in ("local", "raft"):
-        assert blocks(page)[name] == PROGRAMS[name]
-
-
 @pytest.mark.platforms("linux", "darwin", reason="types into a pseudoterminal")
 async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path) -> None:
-    (tmp_path / "bank.py").write_text(PROGRAMS["replicated"][0])
-    (command,) = re.findall(r"`(casty dev [^`]+)`", README)
-    async with running([*command.split(), *FREE_PORTS], tmp_path) as dev:
+    (tmp_path / "bank.py").write_text(BANK)
+    async with running([*BANK_CLUSTER, *FREE_PORTS], tmp_path) as dev:
         seeds = (await dev.wait_for_line(r"CASTY_SEEDS=(\S+)"))[1].split(",")
-        client = re.sub(r'\["127.*?\]', repr(seeds), PROGRAMS["cluster"][0])
+        client = re.sub(r'\["127.*?\]', repr(seeds), BANK_CLIENT)
         (tmp_path / "client.py").write_text(client)
         assert await output_of("python client.py", tmp_path) == "50"
         dev.type("kill")

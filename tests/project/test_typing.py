@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.examples.programs import BANK, BANK_CLIENT, HELLO
 from tests.project.documents import README, blocks
 from tests.support import ROOT
 
@@ -23,14 +24,13 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
 
     Each invalid line has an ignore comment, so accepting it would produce an "unused ignore" error.
     """
-    programs = blocks(README)
     wrong = "greeter.send(42)"
     assert f"`{wrong}`" in README
-    readme = tmp_path / "hello.py"
-    readme.write_text(programs["local"][0].replace('greeter.send("world")', wrong))
-    (tmp_path / "nodes.py").write_text(programs["raft"][0])
-    (tmp_path / "bank.py").write_text(programs["replicated"][0])
-    (tmp_path / "client.py").write_text(programs["cluster"][0])
+    readme = tmp_path / "nodes.py"
+    readme.write_text(blocks(README)["raft"][0].replace('greeter.send("cluster")', wrong))
+    (tmp_path / "hello.py").write_text(HELLO)
+    (tmp_path / "bank.py").write_text(BANK)
+    (tmp_path / "client.py").write_text(BANK_CLIENT)
     # Concurrent runs must not share a cache, and errors outside the programs are irrelevant here.
     mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")
     found, *_, total = _check(*mypy, str(PROGRAMS), *map(str, tmp_path.glob("*.py"))).splitlines()

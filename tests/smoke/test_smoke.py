@@ -1,4 +1,4 @@
-"""Smoke tests of what a new user tries first, such as the README's examples, on real processes and files.
+"""Smoke tests of what a new user tries first, on real processes and files.
 
 Every test here must pass on Linux, macOS and Windows, so none may use the `platforms` marker. Other tests cover
 the same features in depth, but rely on signals, /proc or simulated I/O.
@@ -20,15 +20,12 @@ from typing import Any
 import pytest
 
 import casty
+from tests.examples.programs import BANK, BANK_CLIENT, BANK_CLUSTER, HELLO
 from tests.smoke.counter import Counter, LoopForever, add, setup
 from tests.support import ROOT, run
 from tests.wire.nodes import value_codec
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
-
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-EXAMPLES = dict(re.findall(r"<!-- test: (\w+) -->\n```python\n(.*?)```", README, re.DOTALL))
-"""The README's programs by name."""
 
 
 class Program:
@@ -94,23 +91,22 @@ def awkward_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.chdir(directory)
 
 
-def test_readme_actor_prints_its_greeting() -> None:
-    Path("hello.py").write_text(EXAMPLES["local"], encoding="utf-8")
+def test_actor_prints_its_greeting() -> None:
+    Path("hello.py").write_text(HELLO, encoding="utf-8")
     assert run_python("hello.py") == "Hello, world!\n"
 
 
-def test_readme_replicated_actor_keeps_its_balance() -> None:
-    Path("bank.py").write_text(EXAMPLES["replicated"], encoding="utf-8")
+def test_replicated_actor_keeps_its_balance() -> None:
+    Path("bank.py").write_text(BANK, encoding="utf-8")
     assert run_python("bank.py").splitlines()[-1] == "50"
     assert run_python("bank.py").splitlines()[-1] == "100"
 
 
-def test_readme_cluster_survives_a_killed_leader() -> None:
-    Path("bank.py").write_text(EXAMPLES["replicated"], encoding="utf-8")
-    (command,) = re.findall(r"`(casty dev [^`]+)`", README)
-    with start_python("-m", *command.split(), "--port=0", "--http=0") as dev:
+def test_cluster_survives_a_killed_leader() -> None:
+    Path("bank.py").write_text(BANK, encoding="utf-8")
+    with start_python("-m", *BANK_CLUSTER, "--port=0", "--http=0") as dev:
         seeds = dev.wait_for_line(r"CASTY_SEEDS=(\S+)")[1].split(",")
-        client = re.sub(r'\["127.*?\]', repr(seeds), EXAMPLES["cluster"])
+        client = re.sub(r'\["127.*?\]', repr(seeds), BANK_CLIENT)
         Path("client.py").write_text(client, encoding="utf-8")
         assert run_python("client.py").splitlines()[-1] == "50"
 

@@ -5,8 +5,6 @@ The pages have no directives, so that they read well without the site. This modu
 - The table of contents. In an index page, each list item that starts with a link makes its target a child.
   Unlisted pages come last under the nearest index page. The headings of the home page group the sidebar.
 - A page for each source file and folder that is linked to.
-- The text of each file that has a section of its own. Such a section has the file's name as its heading, and
-  starts with a link to the file. The text follows that first paragraph.
 - autodoc directives, in place of each block of the language `api`.
 """
 
@@ -34,7 +32,6 @@ CODE = r"(?P<code>^ *(?P<fence>`{3,}).*?^ *(?P=fence)$|(?P<ticks>`+)[^`]+(?P=tic
 LINK = re.compile(rf"{CODE}|\]\((?![a-z]+:|#)(?P<path>[^)#\s]+)(?P<anchor>#[^)\s]*)?\)", re.S | re.M)
 LISTED = re.compile(r"^(?:-|\d+\.) \[([^]]+)\]\(([^)#:]+\.md)\)", re.M)
 HEADING = re.compile(r"^## (.+)$", re.M)
-FILE_SECTION = re.compile(r"^### (?P<name>\w+\.\w+)\n\n\[`(?P=name)`\]\((?P=name)\).*(?:\n.+)*", re.M)
 
 
 class Entry(NamedTuple):
@@ -146,14 +143,7 @@ class Site:
         def described(match: re.Match[str]) -> str:
             return api.describe(match[1].split())
 
-        def included(match: re.Match[str]) -> str:
-            path = page.parent / match["name"]
-            copy = self.place(path).with_suffix("")  # `write` makes this copy of each linked file.
-            language = path.suffix.removeprefix(".")
-            return f"{match[0]}\n\n```{{literalinclude}} /{copy.as_posix()}\n:language: {language}\n```"
-
-        text = FILE_SECTION.sub(included, page.read_text(encoding="utf-8"))
-        text = LINK.sub(moved, text)
+        text = LINK.sub(moved, page.read_text(encoding="utf-8"))
         text = re.sub(r"^```sequence.*", "```text", text, flags=re.M)  # the diagrams of the specification
         return api.BLOCK.sub(described, text)
 

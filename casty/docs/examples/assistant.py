@@ -1,4 +1,32 @@
-"""The assistant's actor and jobs. Each conversation calls a model and notifies its tenant by webhook."""
+"""The assistant's actor and jobs. Each conversation calls a model and notifies its tenant by webhook.
+
+| Requirement | How the example meets it |
+|---|---|
+| One tenant's backlog must not block the others | `key=tenant` and `concurrency_per_key` |
+| Stay within the provider's quota | `rate_limit`, and `casty.Retry` for a `Retry-After` header |
+| Stream the answer | `report_progress` in the handler, and `observe` in the web server |
+| Stop an answer | `cancel(interrupt=True)` |
+| Resume after a crash | Heartbeats and `last_progress` |
+| Deliver webhooks in order | `concurrency_per_key = 1` and `heartbeat_timeout = None` |
+
+What to try:
+
+- Ask for a "story" and reload the page. The answer keeps streaming. Click "Stop" to close the connection to
+  the provider and keep the text so far.
+- Ask "Are you busy?". The provider responds with HTTP 429 and `Retry-After: 2`, so the answer starts two
+  seconds later.
+- Click "Queue 20 conversations" for Acme, then send a prompt as each tenant. Acme waits behind its own
+  backlog, while Globex gets an answer right away.
+- Watch the webhooks. The endpoint rejects one request in five, and that tenant's later events wait until the
+  retry succeeds.
+- During a story, kill the server with `kill -9` and start it again. The story resumes where it left off after
+  15 to 20 seconds, once Casty has missed the old worker's heartbeats. If you stop the server with Ctrl+C
+  instead, it resumes right after the restart.
+
+A real service would authenticate its tenants instead of trusting the URL, sign its webhooks, and send earlier
+turns to the model. It would also cap the length of an answer, because a progress value is limited to 64 KiB.
+If your provider cannot continue from a prefix, start each attempt with an empty answer.
+"""
 
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,4 +1,30 @@
-"""A chat room on one node, and a user on each of two nodes."""
+"""A chat room on one node, and a user on each of two nodes.
+
+The room answers `GetUsers` only after a second user joins, which shows a deferred reply. It is lost when its
+node stops.
+
+`python chat.py host guest` runs both nodes in one process. After a warning that nothing is stored on disk,
+you'll see these lines in some order:
+
+```text
+Room 'General' started
+[General] host joined the room
+[General] guest joined the room
+host sees ['guest', 'host']
+[General] host: Hello from the host's node!
+[General] host left the room
+guest sees ['guest', 'host']
+[General] guest: Hello from the guest's node!
+[General] guest left the room
+Room 'General' closed with 0 users
+```
+
+What to try:
+
+- Run `python chat.py host` and `python chat.py guest` in separate terminals. The room's output appears on the
+  host, where the actor runs.
+- Change `Join(user)` to `user`. Both mypy and pyright report that the room does not accept a `str`.
+"""
 
 import argparse
 import asyncio
@@ -78,7 +104,7 @@ async def run_node(user: str, port: int) -> None:
 
 
 async def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("users", nargs="+", choices=["host", "guest"])
     parser.add_argument("--port", type=int, default=8001)
     arguments = parser.parse_args()

@@ -1,6 +1,8 @@
 """A replay test: the current code must rebuild the state that the released code built from the same log.
 
 Run the test with `pytest kvstore_replay.py`. To record the log, run this file as a script at a release.
+
+Add `"ttl": ttl` to the pattern for `put` in `kvstore.py`, and the test fails.
 """
 
 import asyncio

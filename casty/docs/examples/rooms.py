@@ -1,4 +1,24 @@
-"""The shared board's actors: a distributed actor for each room, its checkpoint, and one viewer per browser."""
+"""The shared board's actors: a distributed actor for each room, its checkpoint, and one viewer per browser.
+
+- Each room is a distributed actor. It starts with its first message, and painting a cell writes nothing to
+  the log.
+- A replicated actor holds the room's checkpoint. The room saves a second after a change, and before it moves.
+  A fencing token keeps an outdated instance from overwriting newer work.
+- A viewer watches the room and then joins it, and does both again when the watch fires.
+- The browser resends an edit if it has to rejoin before the room has echoed it.
+
+What to try:
+
+- Open two windows and paint. Each shows which server it is connected to, and where the room runs.
+- Type `restart` in the terminal, and keep painting while the servers restart one by one. Nothing is lost.
+- Kill the room's server, for example with `kill n2`. Your edits stay pale until its lease expires and the
+  room resumes elsewhere, about six seconds later. Edits that the room had echoed but not yet saved are lost.
+  Type `start` to bring the server back.
+- Open `http://127.0.0.1:8000/?attic` to create another room.
+
+A real service would authenticate its users, check the `Origin` header, and host busy rooms on non-member
+nodes.
+"""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,4 +1,39 @@
-"""The shop's actors. A checkout is one transaction, and each call to a provider is a job."""
+"""The shop's actors. A checkout is one transaction, and each call to a provider is a job.
+
+Checkout reserves stock and store credit, then charges a card and books a shipment through unreliable
+providers. The order is a *saga*: if a step fails or the parcel doesn't arrive within three days, it undoes
+the earlier steps. Stock, wallets and charges stay consistent even when leaders and workers crash.
+
+| Requirement | Feature | Code |
+|---|---|---|
+| Reserve everything or nothing | A transaction | `Order.check_out` |
+| Report "sold out" | `ApplicationError` | `Stock` |
+| Call providers reliably | Jobs | `Order.continue_after` |
+| Enforce a delivery deadline | A timer | `Order.check_out` |
+| Retry requests safely | `idempotency_key` | `shop_web.py` |
+| Wait for the outcome | `observe` | `shop_web.py` |
+| Keep email addresses unique | A unique index | `Customer.by_email` |
+| Page through a customer's orders | An index | `Order.by_customer` |
+| Run SQL reports | `changes` | `shop_copy.py` |
+
+An order moves through these states, waiting for the jobs in parentheses:
+
+```text
+paying (Charge) ──▶ booking (Ship) ──▶ shipped ──▶ delivered
+   │                  │       │           │            ▲
+   │                  │       ▼           ▼            │ too late
+   │                  │      recalling (Recall) ───────┘
+   │                  ▼           │
+   ├───────▶ refunding (Refund) ◀─┘
+   ▼                  │
+cancelled ◀───────────┘
+```
+
+A rejected recall or refund needs human attention. `Order` does not handle `Failed` for those jobs, so they
+become dead letters and the order stays in the `stuck` view.
+
+A real shop would authenticate customers, verify webhook signatures, and store tokens instead of card details.
+"""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

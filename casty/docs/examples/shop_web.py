@@ -1,4 +1,47 @@
-"""The shop's web server. It is stateless, so you can run several."""
+"""The shop's web server. It is stateless, so you can run several.
+
+Place orders from another terminal in the shop's directory. The worker logs retries because the providers
+deliberately answer every first attempt with an error. The providers' terminal shows that each action still
+happens only once.
+
+```console
+$ order() { curl -s 127.0.0.1:8000/customers/ann/orders -H "Idempotency-Key: $1" -H "Content-Type: application/json" -d "$2"; }
+$ order a '{"items": {"tea": 2, "pot": 1}, "card": "visa", "address": "Rome"}'
+{"1732aa95-74b2-5aef-a81c-6e082dd736ff":{"customer":"ann","status":"shipped","since":…,"tracking":"shipments-2","problem":""}}
+$ order a '{"items": {"tea": 2, "pot": 1}, "card": "visa", "address": "Rome"}'  # the same order again
+{"1732aa95-74b2-5aef-a81c-6e082dd736ff":{…"status":"shipped",…"tracking":"shipments-2",…}}
+$ order a '{"items": {"tea": 3}, "card": "visa", "address": "Rome"}'
+{"error":"…key 'a' was already used with another message…"}
+$ order b '{"items": {"tea": 8, "pot": 10}, "card": "visa", "address": "Rome"}'  # takes no tea
+{"error":"pot: 10 wanted, 9 left"}
+$ order c '{"items": {"tea": 8}, "card": "stolen", "address": "Rome"}'  # gives the tea back
+{…"status":"cancelled",…"problem":"the card was declined"}}
+$ curl -s -X POST 127.0.0.1:8000/orders/1732aa95-74b2-5aef-a81c-6e082dd736ff/delivered  # you are the carrier
+$ order d '{"items": {"tea": 8}, "card": "visa", "address": "nowhere"}'  # the carrier hangs; 202 after 15 s
+{"b96b05d1-544e-580b-bb1c-78ad78022f78":{…"status":"booking",…}}
+$ curl -s 127.0.0.1:8000/customers/ann/orders
+{"b96b05d1-544e-580b-bb1c-78ad78022f78":{…"status":"booking",…}}
+$ python -m sqlite3 shop.db "SELECT key, status FROM stuck"
+('b96b05d1-544e-580b-bb1c-78ad78022f78', 'booking')
+$ curl -s -X POST 127.0.0.1:8000/orders/b96b05d1-544e-580b-bb1c-78ad78022f78/cancel
+$ order d '{"items": {"tea": 8}, "card": "visa", "address": "nowhere"}'  # after a recall and a refund
+{…"status":"cancelled",…"problem":"cancelled by the customer"}}
+$ curl -s '127.0.0.1:8000/customers/ann/history?offset=2'  # skips the two newest orders
+{"total":3,"orders":{"1732aa95-74b2-5aef-a81c-6e082dd736ff":{…"status":"delivered",…}}}
+$ curl -s -X PUT 127.0.0.1:8000/customers/ann/email -H "Content-Type: application/json" -d '{"email": "ann@example.com"}'
+$ curl -s -X PUT 127.0.0.1:8000/customers/bob/email -H "Content-Type: application/json" -d '{"email": "Ann@example.com"}'
+{"error":"…unique index…by_email…"}
+```
+
+What to try:
+
+- Type `kill` in the terminal of `casty dev` to crash the leader during an order. The order continues after
+  the election.
+- Place another order while the shipment to `nowhere` hangs. The new order is not delayed.
+- Stop the providers, place an order, and restart them. After four failed attempts, the order refunds any
+  possible charge.
+- Trigger the delivery deadline in a test with `await cluster.advance(days=3)`.
+"""  # noqa: E501
 
 import asyncio
 from collections.abc import AsyncGenerator

@@ -1,4 +1,20 @@
-"""The ticket service's actor and payment job. A seat is held until the customer pays or the hold expires."""
+"""The ticket service's actor and payment job. A seat is held until the customer pays or the hold expires.
+
+- One replicated actor owns an event's seats, so no locks are needed.
+- A durable timer releases unpaid seats, even after a failover.
+- A job calls the payment provider. Retries use the same `ctx.id`, so the customer is charged once.
+- `observe` keeps the page current. The web server is a client that forwards each update as a server-sent
+  event.
+
+What to try:
+
+- Open two windows and click a seat in one. Both show the seat as held, and you have 20 seconds to pay.
+- Click "Let a crowd in", then type `kill` in the terminal. Sales pause until a new leader is elected. Type
+  `start` to bring the node back.
+- Pay as `mallory`. The card is declined and the seat is released.
+
+The example trusts the name sent by the browser. A real service would authenticate its users.
+"""
 
 import asyncio
 from dataclasses import dataclass

@@ -2,6 +2,12 @@
 
 The job handlers only log what they would do. Replace them with calls to your providers, and pass on
 each job's `idempotency_key`.
+
+- `Trip` is a saga. It books the items of a plan in order. If a booking fails, it cancels whatever may have
+  been booked.
+- `Expense` is an approval. It sends a reminder each day, and expires if nobody decides within three days.
+
+Each job's idempotency key is made from `flow.key`.
 """
 
 import logging
