@@ -18,12 +18,9 @@ ROWS = 82
 _HEAD = """\
 # Pitfalls
 
-Mistakes that other Raft implementations made. Each was found in their code, issues or post-mortems.
-The last column lists the files in `tests/` that test for the mistake. *prevented* names the structure of the
-code that makes the mistake impossible.
-
-`python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml), which names the individual
-tests. It fails if a test or a rule is missing.
+These mistakes are easy to make when you implement Raft. Each is followed by the rules that forbid it.
+`python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml), which also says which property
+each mistake breaks, and names the tests that catch it.
 """
 
 
@@ -60,8 +57,7 @@ def page(pitfalls: Sequence[Pitfall], protocol: Protocol) -> str:
     parts = [_HEAD]
     for group in dict.fromkeys(pitfall.group for pitfall in pitfalls):
         rows = [pitfall for pitfall in pitfalls if pitfall.group == group]
-        head = ["| | the mistake | breaks | rules | how we know |", "|---|---|---|---|---|"]
-        parts.append("\n".join([f"## {group}\n", *head, *(_row(pitfall, rules) for pitfall in rows)]) + "\n")
+        parts.append("\n".join([f"## {group}\n", *(_row(pitfall, rules) for pitfall in rows)]) + "\n")
     parts.append(_summary(pitfalls))
     return "\n".join(parts)
 
@@ -104,11 +100,9 @@ def _functions(body: Sequence[ast.stmt]) -> list[str]:
 
 def _row(pitfall: Pitfall, rules: Mapping[str, str]) -> str:
     links = ", ".join(f"[{rule}]({rules[rule]})" for rule in pitfall.rules)
-    files = dict.fromkeys(test.partition("::")[0] for test in pitfall.tests)
-    known = [f"`{file.removeprefix('tests/')}`" for file in files]
-    known += [f"*prevented:* {pitfall.prevented}"] if pitfall.prevented else []
-    cells = (str(pitfall.number), pitfall.title, pitfall.invariant, links, "<br>".join(known))
-    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+    citation = f" ({links})" if links else ""
+    prevention = f" *Prevented:* {pitfall.prevented}." if pitfall.prevented else ""
+    return f"- {pitfall.title}{citation}.{prevention}"
 
 
 def _summary(pitfalls: Sequence[Pitfall]) -> str:
