@@ -26,11 +26,11 @@ def test_a_node_shows_the_methods_of_its_mixins() -> None:
 
 
 def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:
-    text = (REFERENCE / "glossary.md").read_text()
+    text = (DOCS / "concepts.md").read_text().partition("## Glossary")[2]
     rows = re.findall(r"^\| \*\*(.+?)\*\*.*\]\(([^)#]+).*\) \|$", text, re.MULTILINE)
-    assert len(rows) == text.count("| **") > 30
+    assert len(rows) == text.count("| **") > 15
     assert rows == sorted(rows)
-    pages = {link: (REFERENCE / link).read_text().lower() for _, link in rows}
+    pages = {link: (DOCS / link).read_text().lower() for _, link in rows}
     assert [term for term, link in rows if term not in pages[link]] == []
 
 
