@@ -6,6 +6,7 @@ import json
 import re
 import statistics
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,10 @@ CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/performance.md"
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
+SWEEP_ROW: Final = re.compile(r"(.+) \((\w+)\), ([\d,]+) items")
+"""The title of a row of the sweep: its feature, its interface and its usual size."""
+SELF_CHECK: Final = re.compile(r"against reading and indexing|records decoded|without imports")
+"""Part of the title of a figure that only checks a benchmark's target. The manual omits these figures."""
 
 
 def section_of(
@@ -73,20 +78,22 @@ def _bar_of(result: Result, name: str) -> Bar:
 def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
     """Merge the measured groups into `published.json`, and regenerate the chart and the manual's tables."""
     sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8")) | measured
-    for page in (root / PAGE, root / CAPACITY_PAGE):
-        text = BLOCK.sub(
-            lambda found: found[1] + "".join(f"{line}\n" for line in block_of(found[2], sections)) + found[3],
-            page.read_text(encoding="utf-8"),
-        )
-        page.write_text(text, encoding="utf-8")
+    (root / PAGE).write_text(with_tables((root / PAGE).read_text(encoding="utf-8"), sections), encoding="utf-8")
     (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     write_chart(sections, root / CHART)
+
+
+def with_tables(page: str, sections: Mapping[str, Section]) -> str:
+    """Return the text of a page, with each generated block rewritten from the results."""
+    return BLOCK.sub(
+        lambda found: found[1] + "".join(f"{line}\n" for line in block_of(found[2], sections)) + found[3], page
+    )
 
 
 def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
     kind, *groups = marker.split()
     yield ""
-    table = {"rates": _rates, "figures": _figures, "grid": _grid}[kind]
+    table = {"rates": _rates, "figures": _figures, "grid": _grid, "features": _features}[kind]
     yield from table([sections[each] for each in groups])
     yield ""
 
@@ -107,25 +114,71 @@ def _rates(sections: Sequence[Section]) -> Iterator[str]:
     if ratios := [ratio for section in sections for ratio in section.get("noise", {}).values()]:
         yield describe_noise(ratios)
     yield ""
-    yield from (f"- {note}." for note in peer_notes)
+    for note in peer_notes:
+        _, _, machine = note.partition(" ran on ")
+        is_same_machine = bool(machine) and setup.endswith(machine)
+        if not is_same_machine:
+            yield f"- {note}."
 
 
 def _figures(sections: Sequence[Section]) -> Iterator[str]:
+    """Yield a table in which adjacent figures with titles of the form "subject: quantity" share a row."""
     yield "| measurement | result |"
     yield "|---|---|"
-    for section in sections:
-        yield from (f"| {title} | {value} |" for title, value in section["figures"].items())
+    figures = [figure for section in sections for figure in section["figures"].items()]
+    shown = [(title, value) for title, value in figures if not SELF_CHECK.search(title)]
+    for subject, group in groupby(shown, lambda figure: figure[0].partition(": ")[0]):
+        results = (f"{title}: {value}".removeprefix(f"{subject}: ").strip() for title, value in group)
+        yield f"| {subject} | {'<br>'.join(results)} |"
 
 
-def _grid(sections: Sequence[Section]) -> Iterator[str]:
-    """Yield the lines of a table for figures whose titles have the form "row: column"."""
+def _rows_of(sections: Sequence[Section]) -> dict[str, dict[str, str]]:
+    """Return figures whose titles have the form "row: column", by row and column."""
     rows: dict[str, dict[str, str]] = {}
     for section in sections:
         for title, value in section["figures"].items():
             row, _, column = title.rpartition(": ")
             rows.setdefault(row, {})[column] = value
+    return rows
+
+
+def _grid(sections: Sequence[Section]) -> Iterator[str]:
+    """Yield the lines of a table for figures whose titles have the form "row: column"."""
+    rows = _rows_of(sections)
     columns = dict.fromkeys(column for cells in rows.values() for column in cells)
     yield f"| workload | {' | '.join(columns)} |"
     yield "|---" * (1 + len(columns)) + "|"
     for row, cells in rows.items():
         yield f"| {row} | {' | '.join(cells.get(column, 'not measured') for column in columns)} |"
+
+
+def _features(sections: Sequence[Section]) -> Iterator[str]:
+    """Yield the sweep as two tables: the features, with a column for each interface, and the commands."""
+    features: dict[str, dict[str, dict[str, str]]] = {}
+    commands: list[str] = []
+    for title, cells in _rows_of(sections).items():
+        found = SWEEP_ROW.fullmatch(title)
+        if not found:
+            raise ValueError(f"the row {title!r} is not titled 'feature (interface), N items'")
+        feature, interface, size = found.groups()
+        if interface == "command":
+            seconds = _number(cells["per item"]) * _number(size) / 1e6
+            commands.append(f"| `{feature}` ({size}) | {seconds:.2f} | {_number(cells['growth']):.1f} |")
+        else:
+            features.setdefault(f"{feature} ({size})", {})[interface] = cells
+    interfaces = dict.fromkeys(interface for row in features.values() for interface in row)
+    yield f"| µs per item (items) | {' | '.join(interfaces)} | largest growth |"
+    yield "|---" * (2 + len(interfaces)) + "|"
+    for feature, row in features.items():
+        costs = (row[each]["per item"].removesuffix(" µs") if each in row else "" for each in interfaces)
+        growth = max(_number(cells["growth"]) for cells in row.values())
+        yield f"| {feature} | {' | '.join(costs)} | {growth:.1f} |"
+    yield ""
+    yield "| command (items) | seconds per run | growth |"
+    yield "|---|---|---|"
+    yield from commands
+
+
+def _number(figure: str) -> float:
+    """Return the number in a published figure, such as "1,010 µs"."""
+    return float(figure.split()[0].replace(",", ""))

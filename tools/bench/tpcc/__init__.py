@@ -1,7 +1,7 @@
 """The `tpcc` group: an order-entry workload derived from TPC-C, on Casty and on PostgreSQL.
 
-Clause numbers refer to the TPC-C specification, revision 5.11. The manual's `reference/limits.md` lists the
-differences from it.
+Clause numbers refer to the TPC-C specification, revision 5.11. The manual's `reference/performance.md` lists
+the differences from it.
 
 - `model` defines the rows, transactions and replies, and `generator` produces them from a fixed seed.
 - `actors` implements the transactions on Casty, and `sql` on PostgreSQL.
