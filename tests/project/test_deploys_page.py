@@ -1,15 +1,13 @@
-"""Each row of `operations/upgrade.md` is deployed to the shop and rolled back, in virtual time."""
+"""Each row on replicated actors in `upgrade.md` is deployed to the shop and rolled back, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -19,8 +17,9 @@ from casty import Client, DistributedActorSystem
 from casty.cli.admin import repairs
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.testing import Cluster, run
+from tests.project.deploys import catalog as batched
 from tests.project.deploys.embedded import try_row_embedded
-from tests.project.deploys.page import CLAIMS, CODE
+from tests.project.deploys.page import CLAIMS
 from tests.project.deploys.providers import Providers
 from tests.project.deploys.rows import ROWS
 from tests.project.deploys.trial import NODES, try_row
@@ -160,12 +159,9 @@ class TableCatalog(DictCatalog):
 
 
 @pytest.mark.extended
-def test_a_dict_too_large_to_convert_can_be_moved_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dict_too_large_to_convert_can_be_moved_in_batches() -> None:
     """[ACTOR-95]."""
-    guide = ModuleType("deploy_guide")
-    monkeypatch.setitem(sys.modules, guide.__name__, guide)
-    exec(CODE["batches"], vars(guide))
-    versions: list[Any] = [DictCatalog, TableCatalog, guide.Catalog]
+    versions: list[Any] = [DictCatalog, TableCatalog, batched.Catalog]
 
     def setup(system: DistributedActorSystem) -> None:
         system.replicate("catalog", versions.pop(0))
@@ -183,12 +179,12 @@ def test_a_dict_too_large_to_convert_can_be_moved_in_batches(monkeypatch: pytest
             await catalog.ask("convert")
 
         await cluster.restart("n1")
-        assert await catalog.ask(guide.MoveBatch()) == 4000
-        assert await catalog.ask(guide.GetPrice("4998")) == 98
-        await catalog.ask(guide.SetPrice("4999", 500))
-        await guide.move_prices(catalog)
-        assert await catalog.ask(guide.MoveBatch()) == 0
+        assert await catalog.ask(batched.MoveBatch()) == 4000
+        assert await catalog.ask(batched.GetPrice("4998")) == 98
+        await catalog.ask(batched.SetPrice("4999", 500))
+        await batched.move_prices(catalog)
+        assert await catalog.ask(batched.MoveBatch()) == 0
         for product, cents in {"1": 1, "2550": 50, "4998": 98, "4999": 500}.items():
-            assert await catalog.ask(guide.GetPrice(product)) == cents
+            assert await catalog.ask(batched.GetPrice(product)) == cents
 
     run(main)

@@ -1,4 +1,4 @@
-"""Reads the claims in the table of schema changes, and the code in the deploy guide."""
+"""Reads the claims in the table of schema changes, and the code on the same page."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from tests.support import DOCS
 
-REFERENCE: Final = (DOCS / "operations" / "upgrade.md").read_text(encoding="utf-8")
-GUIDE: Final = (DOCS / "operations" / "upgrade.md").read_text(encoding="utf-8")
+PAGE: Final = (DOCS / "operations" / "upgrade.md").read_text(encoding="utf-8")
 
 type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]
@@ -30,11 +29,13 @@ def _result(what_to_do: str, rollback: str) -> Result:
     return Result("does harm" if what_to_do.startswith("**Not checked.**") else "is refused", back)
 
 
-_ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", REFERENCE)[1:]
+# The shop has no log commands, so it cannot try the table's last group of rows.
+_ON_ACTORS: Final = PAGE[PAGE.index("## Schema changes") : PAGE.index("| **Log commands** |")]
+_ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", _ON_ACTORS)[1:]
 
 CLAIMS: Final = {change: _result(*others) for change, *others in _ROWS}
 
-CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", GUIDE))
+CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", PAGE))
 
 
 def without_imports(code: str) -> str:
