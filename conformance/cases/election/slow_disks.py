@@ -56,7 +56,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     given: n1, a member, restarts and has asked for pre-votes. It takes an extra second per sync
     when: n2 and n3 grant the pre-votes
     expect: n1 sends VOTE_REQUEST only after the sync has completed
-    why: if n1 is killed in that second, it may vote for another candidate in the same term (nebula issue 3415)
+    why: if n1 is killed in that second, it may vote for another candidate in the same term
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=4000)

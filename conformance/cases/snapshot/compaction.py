@@ -62,7 +62,7 @@ async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     when: a client asks it to compact its log, and n2 immediately sends a small snapshot up to (20, 1). Then n1
         restarts
     expect: snapshot_index 20, before and after the restart
-    why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
+    why: the entries between an older snapshot and the log no longer exist
     """
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", command(value=bytes(4 << 20)))], commit=2)
     await scripted.applied(2)

@@ -89,7 +89,7 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     when: n2 sends the first byte of snapshots up to (3, 1) and (4, 1) with a different state, before and
         after n1 compacted its log
     expect: installed true; entry 4 and n1's state do not change
-    why: applied entries would be undone (openraft issue 543, NuRaft issue 407)
+    why: applied entries would be undone
     """
     log = [Entry(1, "command", command(key="k", value=number)) for number in range(3)]
     scripted, n2, _ = await follow_n2(env, log, commit=4)
