@@ -74,7 +74,7 @@ class Timeline(NamedTuple):
 class History(NamedTuple):
     """Identifies whose log a backup holds: a cluster id, and a label that tells copies of the cluster apart.
 
-    The label (lineage) is `main`, unless Casty 0.5 has archived several diverged copies side by side.
+    The label (lineage) is `main`, unless an archive of format 1 holds diverged copies side by side.
     """
 
     cluster: str
@@ -119,8 +119,8 @@ class Listing:
     def histories_of(self, timeline: Timeline) -> frozenset[History]:
         """Return the clusters that archived data in one period of ownership, counting labeled copies too.
 
-        The recorded owner is included even before it has a backup. There are several only if Casty 0.5 wrote to
-        the archive, or a backup was begun while the owner was changing.
+        The recorded owner is included even before it has a backup. There are several only if they shared an
+        archive of format 1, or a backup was begun while the owner was changing.
         """
         stored = self.stored.get(timeline.number, frozenset())
         if timeline.owner is None:
@@ -130,7 +130,7 @@ class Listing:
     def lineages_of(self, cluster: str) -> set[str]:
         """Return the labels (lineages) in the names of a cluster's backups since the last change of owner.
 
-        The usual label is `main`. There are several only if Casty 0.5 has archived diverged copies of the
+        The usual label is `main`. There are several only if an archive of format 1 has diverged copies of the
         cluster, and none if the cluster has no data here and is not the recorded owner.
         """
         return {history.lineage for history in self.histories_of(self.current) if history.cluster == cluster}
@@ -155,8 +155,8 @@ class Listing:
 def may_write(listing: Listing, cluster: str) -> bool:
     """Return whether a cluster may write to an archive. If an owner is recorded, only that cluster may.
 
-    Otherwise, any cluster may if the archive is empty, or if it already has data there. Casty 0.5 allowed
-    several writers, and an upgrade must not stop the backups of the one that matters.
+    Otherwise, any cluster may if the archive is empty, or if it already has data there. An archive of
+    format 1 may have several writers, and the backups of the one that matters must not stop.
     """
     owner = listing.current.owner
     if owner is not None:
@@ -165,7 +165,7 @@ def may_write(listing: Listing, cluster: str) -> bool:
 
 
 def is_forked(listing: Listing, cluster: str) -> bool:
-    """Return whether the archive holds diverged copies of `cluster` side by side, as Casty 0.5 allowed.
+    """Return whether the archive holds diverged copies of `cluster` side by side, as format 1 can.
 
     Only backups since the last change of owner count. None of the copies may write until an operator chooses
     one.

@@ -153,7 +153,7 @@ class ActorRelocations(Relocations):
         return self._covered(super()._local_names(name))
 
     def _recorded_groups(self, name: str, candidates: Collection[str]) -> Groups:
-        # Casty 1.0 also recorded the classes of every package that the leader had sent.
+        # In store format 5, a group may also list the classes of every package that the leader has sent.
         compared = {name, *candidates}
         return [compared.intersection(group).union(self._covered(group)) for group in self._other_groups(name)]
 

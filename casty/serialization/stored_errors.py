@@ -85,8 +85,8 @@ def _record_of(kind: Any) -> DataclassCodec:
     for base in reversed(kind.__mro__):
         if base not in ApplicationError.__mro__:
             hints |= dict.fromkeys(annotations_of(base), Any)
-    # Casty 0.4 checked either all annotations of an error or none, and marked violations only if it checked.
-    # Checking just the resolvable ones would make some of the errors that it stored unreadable.
+    # An error in store format 4 marks its violations only if all of its annotations could be resolved.
+    # Checking just the resolvable ones would make some of those errors unreadable.
     resolved = hints_of(kind)
     if resolved.keys() >= hints.keys():
         hints = {key: resolved[key] for key in hints}

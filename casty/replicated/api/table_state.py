@@ -80,7 +80,7 @@ class TableState[K, V]:
     def encode_key(self, key: object) -> bytes:
         """Return the `sort_key` of a key. Raise TypeError if the key is not supported or is too large.
 
-        Casty 0.5 had no size limit, so an oversized key is accepted if a stored key begins in the same way.
+        A key from store format 4 or 5 may be oversized, so one is accepted if a stored key begins the same way.
         """
         prefix, is_complete = bounded_sort_key(key)
         if is_complete:

@@ -2,7 +2,7 @@
 
 `receive` may assign a value of any type. If it differs from the initial type, the record's metadata names
 the initial type. A mismatched value without that metadata must therefore have been written by another
-version of the class, unless it is a number that Casty 0.3 stored.
+version of the class, unless it is a number in an untyped record of store format 4.
 """
 
 from __future__ import annotations
@@ -73,9 +73,9 @@ class AttributeType:
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}{advice}"
 
     def was_untyped_in_0_3(self, value: object) -> bool:
-        """Return whether Casty 0.3 stored `value` in such an attribute without metadata.
+        """Return whether an untyped record of store format 4 holds `value` here without metadata.
 
-        It treated all numbers as one type, except that it kept `float` and `Decimal` apart.
+        Such a record treats all numbers as one type, except that it keeps `float` and `Decimal` apart.
         """
         classes = {type(value), self.cls}
         return classes <= _NUMBERS and classes != {float, Decimal}

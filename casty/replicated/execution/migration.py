@@ -202,7 +202,7 @@ class Migration:
         return self._error(f"that looks like a rename. {advice}. Otherwise, {remedy} {_MIGRATE}")
 
     def _reject_mismatches(self, values: Values, mismatches: Mapping[str, str]) -> None:
-        """Raise ShapeError for a value that still has the wrong type, unless it is a number from Casty 0.3."""
+        """Raise ShapeError for a value that still has the wrong type, except an untyped number of format 4."""
         for name, why in mismatches.items():
             if self._metadata.get(name, NO_METADATA)[0] == ANY_TYPE:
                 continue

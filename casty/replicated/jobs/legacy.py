@@ -1,10 +1,10 @@
-"""Reads the jobs that Casty 0.3 stored. Pure.
+"""Reads the jobs of store format 4 that have no job key (spec JOB-3). Pure.
 
 Jobs are converted one at a time as they are used, so a large backlog needs no large transaction.
 
 - The queue's record and a job's `Entry` lack the newer fields, which take their defaults.
-- A running job's deadline was recorded only in its timer.
-- Every waiting job was in the ready queue. It joins its key when it reaches the front.
+- A running job's deadline is recorded only in its timer.
+- Every waiting job is in the ready queue. It joins its key when it reaches the front.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def read_state(row: Sequence[Any]) -> JobState:
 
 
 def unkeyed_position(revision: bytes, state: JobState) -> bytes | None:
-    """Return where 0.3 put a waiting job in the ready queue, or None if the job is in the current format."""
+    """Return where a waiting job without a key is in the ready queue, or None if it has the current format."""
     if state.position:
         return None
     return Position.at(state.since, revision).encoded

@@ -4,8 +4,8 @@ An actor type is indexed if the store contains its `FeedState`. Every leader the
 even if its own code does not declare the feed.
 
 A deleted actor leaves a tombstone. The index is ordered by revision, so a pointer under the actor's
-key locates the tombstone, which is removed if the actor is created again. Tombstones written by 0.3 have no
-pointer and stay until they expire.
+key locates the tombstone, which is removed if the actor is created again. In store format 4, a tombstone may
+have no pointer, and then stays until it expires.
 """
 
 from __future__ import annotations
@@ -145,6 +145,6 @@ def on_tombstone_expired(data: OrderedMap, key: bytes, writes: Writes) -> None:
     writes.keys[feed_state_key(name)] = pack(state._replace(forgotten=max(state.forgotten, revision)))
     pointer_key = _pointer_key(name.encode(), tombstone.removeprefix(DELETED))
     pointer = data.get(pointer_key)
-    # If 0.3 wrote this tombstone, the pointer may belong to a newer one.
+    # A tombstone of store format 4 may have no pointer, so this one may belong to a newer tombstone.
     if pointer is not None and pointer.endswith(revision):
         writes.keys[pointer_key] = None

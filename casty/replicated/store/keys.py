@@ -107,7 +107,7 @@ SHAPE: Final = ""
 """The metadata entry that holds the `ActorClass.shape` of the class that wrote the record."""
 NO_METADATA: Final[TypeMetadata] = ("", ())
 ANY_TYPE: Final = "*"
-"""The declared type of an attribute that was converted from Casty 0.1 or 0.2, which did not check types."""
+"""The declared type of an attribute that was converted from file formats 1 to 4, which have no types."""
 
 
 # ------------------------------------------------------------------------------------------------------ actors
@@ -150,10 +150,10 @@ def split_record(record: bytes) -> tuple[Attributes, dict[str, TypeMetadata]]:
 
 
 def may_be_from_0_3(record: bytes, data: OrderedMap) -> bool:
-    """Return whether Casty 0.3, which did not record the types of numbers, may have written an actor's record.
+    """Return whether an actor's record may be untyped: of store format 4, without the types of its numbers.
 
-    The record alone cannot tell, because later releases also omit the shape of a class that has only scalars.
-    But 0.3 knew only store format 4, and the leader that ends that format records its last revision.
+    The record alone cannot tell, because a typed record also omits the shape of a class that has only scalars.
+    But the leader that ends store format 4 records its last revision.
     """
     if SHAPE in split_record(record)[1]:
         return False

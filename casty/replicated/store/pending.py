@@ -131,7 +131,7 @@ class PendingState(View):
         return batch
 
     def _record_end_of_format_4(self) -> None:
-        """Let the batch that activates a format also say which records Casty 0.3 may have written."""
+        """Let the batch that activates a format also say which records may lack the types of numbers."""
         store = self._store
         if store.revision and store_formats.active_in(store.data) == store_formats.INITIAL:
             self.set(store_keys.UNTYPED, store.revision)
