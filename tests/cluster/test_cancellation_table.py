@@ -34,7 +34,8 @@ NOT_SIMULATED = {"BlockingRef.ask_async", "BlockingRef.observe_async", "Distribu
 def read_table() -> dict[str, tuple[str, str]]:
     """Return the columns "Takes effect" and "Releases" for each call."""
     table: dict[str, tuple[str, str]] = {}
-    for line in PAGE.read_text(encoding="utf-8").splitlines():
+    section = PAGE.read_text(encoding="utf-8").partition("\n## Cancellation\n")[2]
+    for line in section.splitlines():
         if line.startswith("| `"):
             calls, effect, release = line.split("|")[1:4]
             for call in re.findall(r"`(.+?)`", calls):

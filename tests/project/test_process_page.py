@@ -31,6 +31,6 @@ def test_the_page_names_every_module_that_uses_a_banned_interface() -> None:
 
 def test_the_page_lists_exactly_the_threads_that_the_library_names() -> None:
     source = "\n".join(library_sources().values())
-    started = re.findall(r'\b[Tt]hread\((?!\))\s*.*"([\w -]+)"', source)
+    started = re.findall(r'\b(?:Call)?[Tt]hread\((?!\))\s*.*"([\w -]+)"', source)
     listed = re.findall(r"^\| `(casty-[\w-]+)`", PAGE, re.MULTILINE)
     assert set(listed) == set(started)
