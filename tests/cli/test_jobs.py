@@ -33,6 +33,7 @@ from tests.cli.events import EVIL, casty
 from tests.cli.page import COMMAND
 from tests.cli.statuses import status_json
 from tests.monitoring.scraping import scrape
+from tests.project.documents import RECIPES
 from tests.replicated.inside import store_of
 from tests.support import DOCS
 
@@ -181,7 +182,7 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     system.worker(Export, export)
     await enqueue_with_keys(system, {"acme": [Export(2024), Export(2025), Export(2026)]})
     await asyncio.sleep(5.5)
-    page = (DOCS / "guides" / "jobs.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides" / "jobs.md").read_text(encoding="utf-8") + RECIPES
     commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
     assert len(commands) == 6
     last = ""

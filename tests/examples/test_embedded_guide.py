@@ -11,16 +11,16 @@ import aiohttp
 import pytest
 
 from tests.examples.terminal import Terminal, output_of, running
-from tests.project.documents import blocks
+from tests.project.documents import GUIDE, blocks
 from tests.support import DOCS
 
 pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "application.md").read_text(encoding="utf-8")
-CODE = {name: code.strip() for name, (code, _) in blocks(PAGE).items()}
+CODE = {name: code.strip() for name, (code, _) in blocks(GUIDE).items()}
 LIKES, WEB, RESUME = CODE["likes"], CODE["web"], CODE["resume"]
-WITH_PORT, AS_CLIENT = CODE["with_port"], CODE["as_client"]
-SECTION = PAGE.partition("## Embed Casty in your application")[2].partition("## Debug an actor")[0]
+WITH_PORT, AS_CLIENT = re.findall(r"`(casty\.(?:embedded|connect)\(.*?\))`", PAGE)
+SECTION = PAGE.partition("## Embed Casty in your application")[2].partition("## Run a web server")[0]
 START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", SECTION, re.DOTALL)
 MAKE_DIRECTORY, SERVE = START.splitlines()
 WITHOUT_PORT = 'casty.embedded("data", setup, archive="backups")'

@@ -12,7 +12,7 @@ import re
 import runpy
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,9 @@ import uvicorn
 import casty
 import shop
 import tickets
+from tests.cluster.harness import free_port
 from tests.examples.pages import EXAMPLES
-from tests.examples.test_embedded_guide import AS_CLIENT, LIKES, WEB, WITHOUT_PORT
+from tests.examples.test_embedded_guide import AS_CLIENT, CODE, LIKES, WEB, WITHOUT_PORT
 
 pytestmark = pytest.mark.extended
 
@@ -102,3 +103,22 @@ async def test_embedded_guide_starts_twice(tmp_path: Path, monkeypatch: pytest.M
         connect = re.sub(r"127\.0\.0\.1:\d+", str(system.listen), AS_CLIENT)
         web.write_text(WEB.replace(WITHOUT_PORT, connect))
         assert await request_after_each_of_two_starts(web, "POST", "/posts/1/likes", None) == [3, 4]
+
+
+@pytest.mark.real_time
+async def test_three_web_servers_form_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the guide's lifespan for a member, a like on one server counts on the others."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "likes.py").write_text(LIKES)
+    lifespan = re.sub(r"800\d", lambda _: str(free_port()), CODE["member"])
+    web = tmp_path / "web.py"
+    web.write_text(WEB[: WEB.index("@asynccontextmanager")] + lifespan + "\n" + WEB[WEB.index("app = ") :])
+    async with AsyncExitStack() as stack:
+        urls: list[str] = []
+        for node in ("n1", "n2", "n3"):
+            monkeypatch.setenv("NODE", node)
+            urls.append(await stack.enter_async_context(serving(runpy.run_path(str(web))["app"])))
+        for count, url in enumerate(urls, 1):
+            async with aiohttp.request("POST", f"{url}/posts/1/likes", raise_for_status=True) as response:
+                assert await response.json() == count

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -12,7 +13,11 @@ from tests.support import DOCS, ROOT
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
 TESTED_SEPARATELY = ("workflows.md",)  # tests/workflow/test_guide.py checks its blocks.
+RECIPES = Path(__file__).with_name("recipes.md").read_text(encoding="utf-8")
+"""Code for the methods that the guides describe only in prose."""
+
 GUIDE = "".join(page.read_text(encoding="utf-8") for page in PAGES if page.name not in TESTED_SEPARATELY)
+GUIDE += RECIPES
 """`test_pages.py` checks that each code block in this text has a test."""
 
 BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)

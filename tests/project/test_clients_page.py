@@ -9,15 +9,12 @@ import pytest
 import tickets
 import visits
 from tests.cluster.harness import cluster
-from tests.project.documents import blocks, namespace
-from tests.support import DOCS
-
-PAGE = (DOCS / "guides" / "clients.md").read_text()
+from tests.project.documents import GUIDE, blocks, namespace
 
 
 @pytest.mark.real_time
 async def test_both_clients_count_visits() -> None:
-    code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking_client"][0]
+    code = blocks(GUIDE)["connect"][0] + blocks(GUIDE)["blocking_client"][0]
     names = namespace(code)
     async with cluster(1, cluster="casty") as (system,):
         visits.setup(system)
@@ -28,7 +25,7 @@ async def test_both_clients_count_visits() -> None:
 
 @pytest.mark.extended
 async def test_client_that_reads_from_followers_sees_its_hold() -> None:
-    names = namespace(blocks(PAGE)["followers"][0])
+    names = namespace(blocks(GUIDE)["followers"][0])
     async with cluster(3, cluster="casty") as systems:
         for system in systems:
             tickets.setup(system)

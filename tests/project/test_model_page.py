@@ -20,7 +20,7 @@ import casty
 from casty import Client, DistributedActorSystem, DuplicateError, NotPermittedError, ReplicatedActor
 from casty.cli.admin.backup import back_up
 from casty.testing import Cluster, run
-from tests.project.documents import blocks, namespace
+from tests.project.documents import GUIDE, blocks, namespace
 from tests.support import DOCS
 
 pytestmark = pytest.mark.extended
@@ -32,7 +32,7 @@ BLOCKS = "unique", "lists", "join", "cascade", "bulk"
 @pytest.fixture
 def blog() -> SimpleNamespace:
     """Run the code blocks of `guides/model.md`, and return its actor and message classes as attributes."""
-    return SimpleNamespace(**namespace("".join(blocks(PAGE)[name][0] for name in BLOCKS)))
+    return SimpleNamespace(**namespace("".join(blocks(GUIDE)[name][0] for name in BLOCKS)))
 
 
 def declare(blog: SimpleNamespace, system: DistributedActorSystem) -> None:

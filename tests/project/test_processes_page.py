@@ -1,4 +1,4 @@
-"""The code of the guide "Processes of several steps" does what the guide says."""
+"""The methods in "Processes of several steps" do what the guide to workflows says."""
 
 from __future__ import annotations
 
@@ -10,12 +10,10 @@ import pytest
 
 from casty import ApplicationError, DistributedActorSystem
 from casty.testing import Cluster
-from tests.project.documents import blocks, namespace
-from tests.support import DOCS
+from tests.project.documents import RECIPES, blocks, namespace
 
 pytestmark = pytest.mark.extended
 
-PAGE = (DOCS / "guides" / "workflows.md").read_text(encoding="utf-8")
 BLOCKS = "trip", "fan_out"
 
 
@@ -53,8 +51,8 @@ class Provider:
 
 
 def load(block: str, provider: Provider) -> SimpleNamespace:
-    """Run one code block of the guide against `provider`, and return its names as attributes."""
-    return SimpleNamespace(**namespace(blocks(PAGE)[block][0], agency=provider, billing=provider))
+    """Run one recipe against `provider`, and return its names as attributes."""
+    return SimpleNamespace(**namespace(blocks(RECIPES)[block][0], agency=provider, billing=provider))
 
 
 async def test_a_deploy_that_inserts_a_step_repeats_no_booking(cluster: Cluster) -> None:

@@ -59,17 +59,6 @@ async def overload() -> None:
 
 
 @of_block
-async def thread() -> None:
-    rows: list[str] = []
-    names = code("thread", insert_row=rows.append)
-    async with ActorSystem() as system:
-        importer = await system.spawn(names["Importer"])
-        for row in "abc":
-            await importer.send(row)
-    assert rows == ["a", "b", "c"]
-
-
-@of_block
 async def blocking() -> None:
     names = code("blocking")
     async with ActorSystem() as system:
