@@ -33,7 +33,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - name: Install a pip that supports dependency groups
         run: python -m pip install --constraint tools/constraints.txt pip
       - name: Install Casty and the development tools
@@ -50,6 +50,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: ./tools/dev run python -m pytest --no-unexpected-skips tests/smoke
       - run: ./tools/dev test

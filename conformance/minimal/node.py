@@ -10,7 +10,7 @@ It is an example for people who write their own node. Read its modules in this o
 6. values.py and dictionary.py: what users may send, and the state that the cluster replicates
 
 The node never initiates a membership change, but completes one in progress. It has no snapshots, so its log
-only grows, and no TLS. It needs Python 3.12 and msgpack:
+only grows, and no TLS. It needs Python 3.15 and msgpack:
 
     CF_NODE_ID=n1 CF_DATA_DIR=n1 python node.py
 """

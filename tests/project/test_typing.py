@@ -47,7 +47,7 @@ def test_basedpyright_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path
     settings = {
         "include": [str(PROGRAMS)],
         "extraPaths": [str(ROOT)],
-        "pythonVersion": "3.12",
+        "pythonVersion": "3.15",
         "typeCheckingMode": "strict",
         "enableTypeIgnoreComments": False,
         "reportUnnecessaryTypeIgnoreComment": "error",
