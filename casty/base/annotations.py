@@ -1,7 +1,7 @@
 """Reads signatures and annotations, which may use names that exist only for type checkers.
 
 Evaluating an annotation runs the user's code, and raises `NameError` if a name was imported under
-`TYPE_CHECKING`. Since Python 3.14 (PEP 649), even `inspect.signature` evaluates annotations. The rest of the
+`TYPE_CHECKING`. Even `inspect.signature` evaluates annotations. The rest of the
 library therefore reads them through this module, and ruff bans the underlying calls elsewhere.
 """
 
@@ -12,38 +12,27 @@ import builtins
 import inspect
 import sys
 import typing
+from annotationlib import Format, get_annotations  # noqa: TID251
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, ForwardRef, TypeAliasType, TypeGuard, TypeVar
 
 type _Scope = dict[str, Any]
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations  # noqa: TID251
 
-    def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-        """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)  # noqa: TID251
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a callable's signature. Raise TypeError or ValueError if it has none."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)  # noqa: TID251
 
-    def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
-        """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
-        return get_annotations(owner, format=Format.FORWARDREF)
 
-    def _as_written(owner: Callable[..., object]) -> dict[str, Any]:
-        # A forward reference to `Missing[Item]` has already replaced the name `Item` with a placeholder.
-        return get_annotations(owner, format=Format.STRING)
+def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
+    """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
+    return get_annotations(owner, format=Format.FORWARDREF)
 
-else:
 
-    def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-        """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function, follow_wrapped=follow_wrapped)  # noqa: TID251
-
-    def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
-        """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
-        return inspect.get_annotations(owner)  # noqa: TID251
-
-    _as_written = annotations_of
+def _as_written(owner: Callable[..., object]) -> dict[str, Any]:
+    # A forward reference to `Missing[Item]` has already replaced the name `Item` with a placeholder.
+    return get_annotations(owner, format=Format.STRING)
 
 
 def hints_of(owner: Callable[..., object]) -> dict[str, object]:
@@ -194,7 +183,7 @@ def _components(annotation: object) -> list[object]:
         return []
     try:
         expression = ast.parse(annotation, mode="eval").body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
     match expression:
         case ast.Constant(value=str() as quoted):

@@ -168,7 +168,7 @@ if sys.platform != "win32":
             os.kill(pid, 0)
         except ProcessLookupError:
             return True
-        except (OSError, OverflowError):  # it belongs to another user, or the number is no process id
+        except OSError, OverflowError:  # it belongs to another user, or the number is no process id
             return False
         return False
 
@@ -416,7 +416,7 @@ else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branc
         pass
 
     def uptime() -> float:
-        return time.perf_counter()  # before Python 3.13, `monotonic` advances in steps of 15.6 ms
+        return time.monotonic()
 
     def physical_memory() -> int:
         status = ctypes.create_string_buffer(_MEMORYSTATUSEX.pack(_MEMORYSTATUSEX.size, 0))

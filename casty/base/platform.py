@@ -15,13 +15,13 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from copy import copy
 from pathlib import Path
+from queue import SimpleQueue
 from random import Random, SystemRandom
 from threading import Condition, Event, Thread  # noqa: TID251
 from typing import Protocol, cast
 
 from casty.base import native
 from casty.base.arguments import shown_value
-from casty.base.channel import Channel
 from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
 from casty.errors import ActorFailedError
@@ -64,8 +64,6 @@ class Platform:
     """Whether a watchdog thread detects code that blocks the event loop."""
     has_signals = True
     """Whether `serve` may install a signal handler."""
-    warns_of_key_leak = True
-    """Whether a node warns about a Python that leaks dict keys. A simulation's log must not depend on that."""
     failure_observer: FailureObserver | None = None
     """Receives background actor failures. Set only by `casty.testing`."""
     random: Random = SystemRandom()
@@ -92,8 +90,8 @@ class Platform:
         """Create, but do not start, a daemon thread that inherits the caller's context variables."""
         return Thread(target=copy_context().run, args=(run,), name=name, daemon=True)
 
-    def queue[T](self) -> Channel[T]:
-        return Channel()
+    def queue[T](self) -> SimpleQueue[T]:
+        return SimpleQueue()
 
     def event(self) -> Event:
         return Event()

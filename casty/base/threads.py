@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from queue import SimpleQueue
 
 from casty.base import platform
-from casty.base.channel import Channel
 
 
 def run_in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
@@ -28,7 +28,7 @@ class CallThread:
     """Runs short, frequent calls in order in one thread, because starting a thread would cost more."""
 
     def __init__(self, name: str) -> None:
-        self._calls: Channel[Callable[[], None] | None] = platform.current().queue()
+        self._calls: SimpleQueue[Callable[[], None] | None] = platform.current().queue()
         platform.current().thread(self._serve, name).start()
 
     def run[T](self, call: Callable[[], T]) -> asyncio.Future[T]:

@@ -19,11 +19,7 @@ PIECE_BYTES = 128 << 10
 """Maximum size of one write to the transport."""
 
 PIECES_MAX = 4
-"""Maximum number of pieces to write before yielding to the event loop.
-
-In early releases of Python 3.12, a TLS transport reports a broken socket only in the next loop iteration.
-Until then, it accepts any amount of data, and asyncio logs a warning for each write after the fifth.
-"""
+"""Maximum number of pieces to write before yielding to the event loop."""
 
 
 class TlsWriter:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ssl
-import sys
 from contextlib import suppress
-from typing import Any
 
 from casty.network.x509 import Certificate, read_der
 
@@ -18,12 +16,7 @@ def verified_chain(end: ssl.SSLObject) -> list[Certificate]:
 
     The chain of a resumed session is empty. Raise ValueError or IndexError if a certificate is malformed.
     """
-    if sys.version_info >= (3, 13):
-        chain: list[bytes] = [] if end.session_reused else end.get_verified_chain()
-    else:
-        private: Any = end
-        found: Any = private._sslobj.get_verified_chain() or ()
-        chain = [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in found]
+    chain: list[bytes] = [] if end.session_reused else end.get_verified_chain()
     return [read_der(each) for each in chain]
 
 

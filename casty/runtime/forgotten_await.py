@@ -20,7 +20,7 @@ _NEVER_AWAITED: Final = re.compile(r"coroutine '(.*)' was never awaited(?!\.)", 
 
 _FILTER: Final = ("error", _NEVER_AWAITED, RuntimeWarning, None, 0)
 
-# With this option of Python 3.14, `warnings.filters` need not be the list that is in effect.
+# With this option, `warnings.filters` need not be the list that is in effect.
 _HAS_CONTEXT_FILTERS: Final = bool(getattr(sys.flags, "context_aware_warnings", False))
 
 # The last key is the garbage collector's current phase, "start" or "stop".

@@ -72,10 +72,12 @@ def is_coerced(sent: Any, checked: Any) -> bool:
             return any(is_coerced(sent[key], value) for key, value in checked.items())
         if len(checked) < len(sent) and _has_coerced_item(set(sent), set(checked)):
             return True  # two keys have become one, such as 1 and "1"
-        return any(map(is_coerced, sent.items(), checked.items()))
+        return any(map(is_coerced, sent.items(), checked.items(), strict=False))
     if issubclass(kind, (list, tuple, deque)):
         # Usually, pydantic has kept every item.
-        return any(map(is_not, sent, checked)) and any(map(is_coerced, sent, checked))
+        return any(map(is_not, sent, checked, strict=False)) and any(
+            map(is_coerced, sent, checked, strict=False)
+        )
     return issubclass(kind, (set, frozenset)) and _has_coerced_item(sent, checked)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from queue import SimpleQueue
 from threading import Thread  # noqa: TID251
 from typing import Final
 
 from casty.base import platform
-from casty.base.channel import Channel
 from casty.base.logs import logger_of
 from casty.storage.directory import Directory
 
@@ -33,7 +33,7 @@ class Remover:
         self._directory = directory
         self._threaded = threaded
         self._left: list[str] = []
-        self._names: Channel[Sequence[str] | None] = platform.current().queue()
+        self._names: SimpleQueue[Sequence[str] | None] = platform.current().queue()
         self._thread: Thread | None = None
         self._uptime = platform.current().uptime
         self._deadline = math.inf

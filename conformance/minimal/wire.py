@@ -78,7 +78,7 @@ class Struct(SimpleNamespace):
             if value is not None or (name == "value" and not self.code):
                 yield name, value
 
-    def replace(self, **fields: Any) -> "Struct":
+    def replace(self, **fields: Any) -> Struct:
         return Struct(self.type, **vars(self) | fields)
 
 

@@ -179,7 +179,7 @@ def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:
 
 
 @contextlib.contextmanager
-def _plain_environment(junit: Path | None) -> Generator[None, None, None]:
+def _plain_environment(junit: Path | None) -> Generator[None]:
     ours = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTEST_PLUGINS": ""}
     if junit is not None:
         ours[_JUNIT_VARIABLE] = str(junit)
@@ -196,7 +196,7 @@ def _plain_environment(junit: Path | None) -> Generator[None, None, None]:
 
 
 @contextlib.contextmanager
-def _interruptible() -> Generator[None, None, None]:
+def _interruptible() -> Generator[None]:
     def interrupt(*_: object) -> None:
         signal.raise_signal(signal.SIGINT)
 

@@ -57,7 +57,7 @@ class _Expander:
             case "map", [sizes, keys, values]:
                 total = _total(sizes, count)
                 keys_by_row = _cut(self.rows(keys, total, depth), sizes)
-                return list(map(_map, keys_by_row, _cut(self.rows(values, total, depth), sizes)))
+                return list(map(_map, keys_by_row, _cut(self.rows(values, total, depth), sizes), strict=False))
             case "rows", [names, columns]:
                 return self._maps_with_same_keys(names, columns, count, depth)
             case "dataclass", [str() as tag, fields] if is_list(fields):

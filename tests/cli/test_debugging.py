@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ import pytest
 import casty
 from tests.cli.test_dev import dev
 from tests.project.documents import GUIDE, blocks
-from tests.support import without_key_leak_warning
 
 pytestmark = pytest.mark.processes
 
@@ -40,8 +38,7 @@ def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
     """
     with dev("--nodes=1", *OPTIONS, "--run=sleep 600") as run:
         run.expect("receive()", "(Pdb)")
-        if sys.version_info >= (3, 13):  # pdb stops on the breakpoint itself
-            run.say("next", "(Pdb)")
+        run.say("next", "(Pdb)")  # pdb stops on the breakpoint itself
         run.say("import time; time.sleep(0.7)", "(Pdb)")
         run.say("next", "-> ctx.reply(self.total)", "(Pdb)")
         run.say("import signal; signal.raise_signal(signal.SIGINT)", "KeyboardInterrupt", "(Pdb)")
@@ -49,7 +46,7 @@ def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
         run.say("continue", "total 21")
         run.process.send_signal(signal.SIGINT)
         assert run.process.wait(60) == 130
-    assert without_key_leak_warning(capfd.readouterr().err) == ""
+    assert capfd.readouterr().err == ""
 
 
 @pytest.mark.slow
@@ -65,7 +62,7 @@ def test_exiting_at_a_breakpoint_neither_commits_nor_quarantines(capfd: pytest.C
         with dev("--nodes=1", *OPTIONS) as run:
             run.say("continue", f"total {total}")
             assert run.process.wait(60) == 0
-    assert without_key_leak_warning(capfd.readouterr().err) == ""
+    assert capfd.readouterr().err == ""
     with dev(*OPTIONS) as run:
         run.expect("holds a 1-node cluster")
         assert run.process.wait(60) == 1

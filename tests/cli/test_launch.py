@@ -242,11 +242,3 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE))
 """
     output = subprocess.check_output([sys.executable, "-c", script], input="", text=True, timeout=60)
     assert output.splitlines()[-1] == str((raised, hard))
-
-
-@pytest.mark.extended
-async def test_a_node_logs_the_leak_warning_once_if_its_python_is_old(tmp_path: Path) -> None:
-    async with started(tmp_path, *ALONE) as n1:
-        await ready(n1)
-        expected = 1 if sys.version_info < (3, 12, 7) else 0
-        assert n1.log.count("upgrade to Python 3.12.7") == expected

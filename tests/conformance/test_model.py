@@ -450,7 +450,7 @@ def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
     """The model accepts a sole voter's commit even if compaction or a higher term hides the entry from
     its peers.
     """
-    steps = tuple(map(Step, kinds.split(), numbers))
+    steps = tuple(map(Step, kinds.split(), numbers, strict=False))
     plan = Plan(
         seed=seed, peers=peers, batches=batches, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps
     )

@@ -15,7 +15,6 @@ from pathlib import Path
 
 from tests.examples.pages import EXAMPLES, commands_of, files_of
 from tests.processes.nodes import BOUND
-from tests.support import without_key_leak_warning
 
 KILLED = r"^dev \| (n\d) was killed"
 """Matches the line that `casty dev` prints after the `kill` command."""
@@ -66,7 +65,7 @@ async def output_of(script: str, folder: Path) -> str:
     )
     output, _ = await shell.communicate()
     assert shell.returncode == 0, output
-    return without_key_leak_warning(output.decode().replace(os.linesep, "\n")).strip()
+    return output.decode().replace(os.linesep, "\n").strip()
 
 
 @asynccontextmanager

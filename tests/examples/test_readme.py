@@ -15,7 +15,7 @@ import casty
 from tests.examples.programs import BANK, BANK_CLIENT, BANK_CLUSTER, HELLO
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
 from tests.project.documents import BLOCK, README, blocks
-from tests.support import DOCS, ROOT, without_key_leak_warning
+from tests.support import DOCS, ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -77,7 +77,7 @@ async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -
     crashed = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", KILL_AT_PRINT], cwd=tmp_path, capture_output=True, text=True
     )
-    errors = without_key_leak_warning(crashed.stderr)
+    errors = crashed.stderr
     assert (crashed.stdout, errors, crashed.returncode) == ("50\n", "", STATUS_WHEN_KILLED)
     assert await output_of("python bank.py", tmp_path) == "100"
 

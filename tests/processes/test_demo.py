@@ -10,8 +10,6 @@ import sys
 
 import pytest
 
-from tests.support import without_key_leak_warning
-
 
 @pytest.mark.slow
 @pytest.mark.processes
@@ -36,7 +34,7 @@ def test_the_demonstration_loses_nothing() -> None:
     assert "the cluster has grown to 5" in done.stdout
     assert "n5 killed" not in done.stdout  # not even before it has started
     assert "None of the first 3 machines is left. n4, n5, n6 have the same state" in done.stdout
-    assert without_key_leak_warning(done.stderr) == ""
+    assert done.stderr == ""
     assert done.stdout.endswith("...\n")  # non-ASCII characters are replaced
     assert "\x1b" not in done.stdout  # colors need a terminal
 

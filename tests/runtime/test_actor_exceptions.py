@@ -196,11 +196,6 @@ class Cancelling(Noted):
             case "cancel and not":
                 task.cancel()
                 task.uncancel()
-                if sys.version_info < (3, 13):  # `uncancel` leaves the cancellation pending
-                    try:
-                        await asyncio.sleep(0)
-                    except asyncio.CancelledError:
-                        pass
                 ctx.reply("not cancelled")
             case _:
                 await super().receive(msg, ctx)
@@ -395,7 +390,7 @@ async def test_ask_near_the_recursion_limit_leaves_no_actor_stuck(monkeypatch: p
             ref = await system.spawn(Deep, name="a", notes=[])
             try:
                 assert await at_depth(depth, ref) == "deep"
-            except (RecursionError, ActorFailedError, ActorStoppedError, TimeoutError):
+            except RecursionError, ActorFailedError, ActorStoppedError, TimeoutError:
                 pass
             await system.stop(ref, timeout=None)
 

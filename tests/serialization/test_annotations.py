@@ -1,7 +1,4 @@
-"""Tests that Casty accepts annotations that use names imported only under `TYPE_CHECKING`.
-
-`.ci/full` runs this directory on every supported Python, including 3.14, which evaluates annotations lazily.
-"""
+"""Tests that Casty accepts annotations that use names imported only under `TYPE_CHECKING`."""
 
 from __future__ import annotations
 
@@ -122,14 +119,12 @@ def setup(system: DistributedActorSystem) -> None:
     system.set_snapshot_callbacks(create, restore)
 """
 
-HEADERS = {"strings": "from __future__ import annotations"}
-if sys.version_info >= (3, 14):
-    HEADERS["lazy"] = ""
+HEADERS = {"strings": "from __future__ import annotations", "lazy": ""}
 
 
 @pytest.fixture(params=HEADERS)
 def app(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Yield the `APPLICATION` module, once with string annotations and, on Python 3.14, once with lazy ones."""
+    """Yield the `APPLICATION` module, once with string annotations and once with lazy ones."""
     name = f"annotated_with_{request.param}"
     (tmp_path / f"{name}.py").write_text(HEADERS[request.param] + APPLICATION)
     monkeypatch.syspath_prepend(tmp_path)

@@ -208,8 +208,3 @@ class UnprintableError(Exception):
         raise AttributeError
 
     __repr__ = __str__
-
-
-def without_key_leak_warning(output: str) -> str:
-    """Remove the line that a process with a node prints on Python 3.12.0 to 3.12.6."""
-    return re.sub(r"(?m)^.*never frees the string keys of decoded dicts.*\n", "", output)

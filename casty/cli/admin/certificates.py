@@ -44,7 +44,7 @@ type Period = tuple[datetime, datetime]
 
 
 class Authority(NamedTuple):
-    """A certificate authority whose certificates pass strict verification, the default since Python 3.13."""
+    """A certificate authority whose certificates pass strict verification, which is Python's default."""
 
     certificate: x509.Certificate
     key: Key
@@ -320,7 +320,7 @@ def _key(path: Path) -> Key:
 def _read_key(path: Path) -> Key:
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError(f"{path}: expected an elliptic-curve key without a password; move the file away")

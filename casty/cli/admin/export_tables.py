@@ -85,11 +85,11 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: On
                     continue
                 columns = actor_type.table_attributes[attribute]
                 for _, row in data.with_prefix(table_prefix(address, stored)):
-                    cells = map(Column.cells, columns.values(), split_row(row))
+                    cells = map(Column.cells, columns.values(), split_row(row), strict=False)
                     database.execute(inserts.row_inserts[attribute], (key, *chain.from_iterable(cells)))
                     advance()
             for statement, columns in inserts.actor_inserts:
-                cells = map(Column.cells, columns.values(), map(values.get, columns))
+                cells = map(Column.cells, columns.values(), map(values.get, columns), strict=False)
                 database.execute(statement, (key, *chain.from_iterable(cells)))
             advance()
     return summary

@@ -22,11 +22,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from casty.base import platform
-from casty.base.channel import Channel
 from casty.base.histogram import Histogram
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
@@ -152,8 +151,8 @@ class LogWriter:
         self._loop = loop
         self._durable = durable
         self._failed = failed
-        self._queue: Channel[Write | None] = platform.current().queue()
-        self._finished: Channel[_Batch] = platform.current().queue()
+        self._queue: SimpleQueue[Write | None] = platform.current().queue()
+        self._finished: SimpleQueue[_Batch] = platform.current().queue()
         self._open = 0
         """Number of writes in flight."""
         self._busy_since = 0.0
@@ -197,7 +196,7 @@ class LogWriter:
 
     def _report(self) -> None:
         """Report any completed batches that have not been reported yet."""
-        while self._finished:
+        while not self._finished.empty():
             self._on_durable(self._finished.get())
 
     def _on_durable(self, batch: _Batch) -> None:
@@ -227,7 +226,7 @@ class LogWriter:
     def _run(self) -> None:
         while True:
             items = [self._queue.get()]
-            while self._queue and items[-1] is not None:
+            while not self._queue.empty() and items[-1] is not None:
                 items.append(self._queue.get())
             batch = [write for write in items if write is not None]
             if (batch and not self._write(batch)) or items[-1] is None:

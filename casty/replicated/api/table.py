@@ -174,5 +174,7 @@ def _differ(found: object, key: object) -> bool:
     Only enums make them distinct. Datetimes can compare unequal even though they denote the same instant.
     """
     if isinstance(found, tuple) and isinstance(key, tuple):
-        return any(map(_differ, cast("tuple[object, ...]", found), cast("tuple[object, ...]", key)))
+        return any(
+            map(_differ, cast("tuple[object, ...]", found), cast("tuple[object, ...]", key), strict=False)
+        )
     return found != key and (isinstance(found, Enum) or isinstance(key, Enum))

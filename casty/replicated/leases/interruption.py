@@ -1,7 +1,7 @@
 """Cancels the block that holds a lost lease, and recognizes that cancellation when it leaves the block.
 
-`asyncio.timeout` cannot do this, because it goes by the task's count of cancellations alone. On Python 3.12, a
-task group that fails can leave that count too high for good (see `clear_stale_cancellation`). The timeout would
+`asyncio.timeout` cannot do this, because it goes by the task's count of cancellations alone. Code that
+swallows a cancellation leaves that count too high for good (see `clear_stale_cancellation`). The timeout would
 then let its own `CancelledError` escape, and end the holder's task in silence.
 """
 

@@ -280,7 +280,7 @@ class StateParser:
                 self._read_head(items, data)
                 continue
             keys = items[::2]
-            if not all(map(bytes.__lt__, [self._last_key, *keys], keys)):
+            if not all(map(bytes.__lt__, [self._last_key, *keys], keys, strict=False)):
                 raise ValueError("its keys are not sorted")
             self._last_key = keys[-1]
             groups.append(Group(keys, items[1::2], data))

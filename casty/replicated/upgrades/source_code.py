@@ -32,7 +32,7 @@ def read_file(path: str, module_globals: dict[str, Any]) -> bytes:
         return Path(path).read_bytes()
     except OSError:
         # The module may come from a zip file or a notebook.
-        # Since Python 3.15, linecache warns if it is given the globals of a module without a loader.
+        # linecache warns if it is given the globals of a module without a loader.
         has_loader = getattr(module_globals.get("__spec__"), "loader", None) is not None
         lines = linecache.getlines(path, module_globals if has_loader else None)
         return "".join(lines).encode()

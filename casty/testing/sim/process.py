@@ -8,13 +8,13 @@ import contextvars
 import gc
 import socket
 from collections.abc import Callable, Coroutine, Iterator
+from queue import SimpleQueue
 from random import Random
 from threading import Condition, Event, Thread  # noqa: TID251
 from types import AsyncGeneratorType, CoroutineType
 from typing import Any, cast
 
 from casty.base import platform
-from casty.base.channel import Channel
 from casty.base.disk import Sizes
 from casty.base.platform import Platform
 from casty.testing.sim.clock import Clock
@@ -90,7 +90,6 @@ class Process(Platform):
 
     has_watchdog = False
     has_signals = False
-    warns_of_key_leak = False
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -188,7 +187,7 @@ class Process(Platform):
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         return SimulatedThread(self.threads, run, name)
 
-    def queue[T](self) -> Channel[T]:
+    def queue[T](self) -> SimpleQueue[T]:
         return SimulatedQueue(self.threads)
 
     def event(self) -> Event:

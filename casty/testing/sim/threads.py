@@ -12,10 +12,9 @@ import math
 import sys
 import traceback
 from collections.abc import Callable
-from queue import Empty
+from queue import Empty, SimpleQueue
 from threading import Condition, Event, Lock, Thread, current_thread  # noqa: TID251
 
-from casty.base.channel import Channel
 from casty.testing.sim.clock import Clock
 
 WAKE_SECONDS = 30e-6
@@ -223,19 +222,19 @@ class SimulatedThread(Thread):
         self._threads.wait_for(lambda: self._has_ended, timeout)
 
 
-class SimulatedQueue[T](Channel[T]):
+class SimulatedQueue[T](SimpleQueue[T]):
     def __init__(self, threads: Threads) -> None:
         super().__init__()
         self._threads = threads
 
-    def put(self, item: T) -> None:
+    def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         super().put(item)
         self._threads.wake_waiters()
 
-    def get(self, timeout: float | None = None) -> T:
-        if not self._threads.wait_for(self.__bool__, timeout):
+    def get(self, block: bool = True, timeout: float | None = None) -> T:
+        if block and not self._threads.wait_for(lambda: not self.empty(), timeout):
             raise Empty
-        return super().get()
+        return super().get(block=False)
 
 
 class SimulatedEvent(Event):
