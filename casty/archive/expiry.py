@@ -120,7 +120,7 @@ class Expiry:
         oldest = retention.newest_chains(complete, self._days)[0]
         try:
             marker = await self._calls.run(partial(chains.read_start_marker, self._bucket, oldest.name))
-        except (UnusableStorageError, FileNotFoundError, ColdStorageError):
+        except UnusableStorageError, FileNotFoundError, ColdStorageError:
             return True
         return marker.last < clean_index
 

@@ -198,7 +198,7 @@ class ObjectStorage:
         """
         try:
             self._fetch("read", _NEVER_STORED, partial(self._store.get, _NEVER_STORED))
-        except (FileNotFoundError, PermissionError):  # credentials that may only list get a denial
+        except FileNotFoundError, PermissionError:  # credentials that may only list get a denial
             return
         raise OSError(f"cannot list {self._url}/: {_WEB_PAGE}")
 

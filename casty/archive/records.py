@@ -226,7 +226,7 @@ class OwnerRecords:
             return None
         except (UnusableStorageError, ColdStorageError) as error:
             return Timeline(number, damage=str(error))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
 
     def _read_record_or_label(self, number: int) -> Timeline:
@@ -280,7 +280,7 @@ class OwnerRecords:
     def _mark(self, folder: str, reporter: OwnerId) -> None:
         try:
             chains.write_object(self._bucket, f"{folder}/mark", [str(reporter).encode()])
-        except (FileExistsError, ForeignEntryError):
+        except FileExistsError, ForeignEntryError:
             return  # a listing goes by the folder's name alone
 
     def _create_or_read(self, name: str, record: bytes) -> bytes:

@@ -132,7 +132,7 @@ def check_parameters(name: str, function: Callable[..., object], *arguments: str
     try:
         # A decorator may supply some of the arguments, so only the outermost signature counts.
         signature = signature_of(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some functions written in C have no signature
+    except TypeError, ValueError:  # some functions written in C have no signature
         return
     try:
         signature.bind(*arguments)

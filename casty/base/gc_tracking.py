@@ -26,7 +26,7 @@ def _find_untrack() -> Callable[[list[bytes]], None]:
         # A private prototype, because setting `argtypes` on the shared function would affect the application.
         prototype = ctypes.PYFUNCTYPE(None, ctypes.py_object)
         return prototype(("PyObject_GC_UnTrack", ctypes.pythonapi))
-    except (ImportError, AttributeError, OSError):  # built without ctypes, or linked without the symbol
+    except ImportError, AttributeError, OSError:  # built without ctypes, or linked without the symbol
         return _keep_tracking
 
 

@@ -64,7 +64,7 @@ if sys.platform != "win32":
     def _send(pid: int, number: int) -> bool:
         try:
             os.kill(pid, number)
-        except (ProcessLookupError, PermissionError):  # macOS raises the second one for a group of zombies
+        except ProcessLookupError, PermissionError:  # macOS raises the second one for a group of zombies
             return False
         return True
 

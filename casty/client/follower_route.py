@@ -53,7 +53,7 @@ class FollowerRoute(Route):
             self._sender.send(
                 follower.connection, request, partial(self._on_outcome, follower, request.kind, done)
             )
-        except (NotExecutedError, MessageTooLargeError):  # congested, or its frame limit is lower
+        except NotExecutedError, MessageTooLargeError:  # congested, or its frame limit is lower
             super().send(request, done)
             return
 

@@ -79,7 +79,7 @@ class Copier:
             return Copy(self._copy(value, _DEPTH_MAX))
         except _NewClassError:
             return None
-        except (_NeedsCodecError, SerializationError, UnicodeEncodeError, AttributeError, RecursionError):
+        except _NeedsCodecError, SerializationError, UnicodeEncodeError, AttributeError, RecursionError:
             self._needs_codec.add(message_type)
             return None
 

@@ -73,7 +73,7 @@ def _packed(default: object) -> bytes | None:
         return None
     try:
         data = pack(default)
-    except (OverflowError, UnicodeEncodeError):  # a big integer, or a lone surrogate
+    except OverflowError, UnicodeEncodeError:  # a big integer, or a lone surrogate
         return None
     return data if len(data) <= OPTIONAL_BYTES_MAX else None
 

@@ -72,7 +72,7 @@ class ModelValidator:
             check_conversions(codec, fields)
         try:
             codec.validate(fields)
-        except (SerializationError, KeyboardInterrupt):
+        except SerializationError, KeyboardInterrupt:
             raise
         except BaseException as error:  # user code must not stop the node, even with SystemExit
             raise construction_error(codec, error, fields) from error

@@ -78,7 +78,7 @@ def _zone_info_for(zone: tzinfo) -> ZoneInfo | None:
         return None
     try:
         return ZoneInfo(name)
-    except (LookupError, OSError, ValueError):
+    except LookupError, OSError, ValueError:
         return None
 
 

@@ -152,7 +152,7 @@ def _entries(rows: list[Any], data: bytes) -> tuple[Entry, ...]:
     for row in rows:
         try:
             entry = Entry(row["term"], _KINDS[row["kind"]], row["data"])
-        except (KeyError, TypeError):  # the row is not a map, a key is missing, or the kind is unknown
+        except KeyError, TypeError:  # the row is not a map, a key is missing, or the kind is unknown
             raise next(_faults(rows)) from None
         if not is_u63(entry.term) or type(entry.data) is not bytes:
             raise next(_faults(rows))

@@ -133,7 +133,7 @@ class Peers:
                 self.dialled[target.node_id] = link
                 await self.serve(link)
             link.close()
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             pass  # no node answers
         target.due = monotonic() + target.backoff * random.uniform(0.5, 1)
         target.backoff = min(2 * target.backoff, 10)
@@ -158,7 +158,7 @@ class Peers:
                 await asyncio.sleep(0)  # other connections get their turn
         except Refused as error:
             link.refuse(error)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         finally:
             self.drop(link)
@@ -239,7 +239,7 @@ class Peers:
             link.refuse(error)
         except TimeoutError:
             link.refuse(Refused("HELLO-3", f"no hello within {HELLO_SECONDS} seconds", "HELLO_TIMEOUT"))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         return False
 

@@ -58,7 +58,7 @@ def add_failure_to_junit(path: Path, name: str, case: Case, outcome: Outcome) ->
     """
     try:
         root = ET.parse(path).getroot()
-    except (FileNotFoundError, ET.ParseError):
+    except FileNotFoundError, ET.ParseError:
         root = ET.Element("testsuites")
         ET.SubElement(root, "testsuite", name="conformance")
     suite = root[0]
@@ -78,7 +78,7 @@ def _add_verdicts_to_junit(path: Path, found: Mapping[str, Any]) -> None:
     """Record the verdicts as properties of the test suite, whose cases alone do not show a partial run."""
     try:
         tree = ET.parse(path)
-    except (FileNotFoundError, ET.ParseError):
+    except FileNotFoundError, ET.ParseError:
         return  # The run was interrupted before pytest had written the report.
     values = {"scope": scope_name(found), "verdict": verdict_label(found)}
     values |= {each["name"]: verdict_label(each) for each in found["safety"]}

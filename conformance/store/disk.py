@@ -159,7 +159,7 @@ class Disk:
                             self._kill()
                         else:
                             self._record_call(call)
-                except (FileNotFoundError, ProcessLookupError, EOFError):
+                except FileNotFoundError, ProcessLookupError, EOFError:
                     pass  # the node was killed meanwhile, or its own call will fail too
                 except Exception as error:
                     self.untracked_sync = f"{call.name} could not be tracked: {error!r}"

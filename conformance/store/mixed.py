@@ -610,7 +610,7 @@ async def _shrink(env: CaseEnv, rounds: list[Round], rules: tuple[str, ...]) -> 
             await _play(again, candidate, [], None)
         except ExpectationFailed as failure:
             return failure.rules == rules
-        except (Inconclusive, Unsupported, HarnessError):
+        except Inconclusive, Unsupported, HarnessError:
             pass  # this candidate proves nothing, so keep the schedule that failed
         finally:
             await again.close()

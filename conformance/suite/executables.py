@@ -100,6 +100,6 @@ def _dynamic_loader(header: bytes) -> str | None:
             kind, offset, size = _ELF_SEGMENT.unpack_from(header, table + index * entry_size)
             if kind == _PT_INTERP and offset + size <= len(header):
                 return os.fsdecode(header[offset : offset + size].partition(b"\0")[0])
-    except (struct.error, OverflowError):
+    except struct.error, OverflowError:
         pass  # The table lies beyond the bytes that were read.
     return None

@@ -29,7 +29,7 @@ def read_last_failed(out: Path) -> LastFailed | None:
     try:
         fields = json.loads((out / _FILE_NAME).read_text(encoding="utf-8"))
         return LastFailed(str(fields["seed"]), frozenset(map(str, fields["cases"])))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

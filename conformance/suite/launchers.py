@@ -80,7 +80,7 @@ def find_other_listener(pid: int, port: int) -> Listener | None:
                 return None
         if _is_listening(pid, port):
             return None
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None  # For example, a node that is not dumpable hides its descriptors.
     # On macOS, only root may list the sockets of all processes at once.
     for process in psutil.process_iter():

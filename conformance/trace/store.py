@@ -50,14 +50,14 @@ class Header:
         try:
             fields: Any = json.loads(line)
             version = fields["casty-trace"]
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             raise ValueError(f'{line[:60]!r}; expected {{"casty-trace": {VERSION}, …}}') from None
         if version != VERSION:
             raise ValueError(f"unsupported trace version {version!r}; expected {VERSION}")
         began = fields.get("began")
         try:
             time = datetime.fromisoformat(began)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ValueError(f"'began' is {began!r:.60}; expected a time in ISO format") from None
         return cls(time if time.tzinfo else time.replace(tzinfo=UTC))
 

@@ -77,7 +77,7 @@ def details(message: Message) -> str:
     make = _DETAILS.get(message.kind)
     try:
         parts = list(make(message) if make else _all(message))
-    except (KeyError, TypeError, ValueError, AttributeError, PackedError):
+    except KeyError, TypeError, ValueError, AttributeError, PackedError:
         parts = list(_all(message))  # a message with wrong or missing fields, built on purpose
     return escaped(" ".join(filter(None, parts)))
 

@@ -115,7 +115,7 @@ def test_decoder_agrees_with_an_independent_msgpack_reader(data: bytes) -> None:
     try:
         unpacker.skip()
         whole = unpacker.tell() == len(data)
-    except (msgpack.OutOfData, msgpack.FormatError, msgpack.StackError):
+    except msgpack.OutOfData, msgpack.FormatError, msgpack.StackError:
         whole = False
     assert whole in possible_answers(data)
 

@@ -21,6 +21,6 @@ def rotation_of(folder: Path) -> int:
     """
     try:
         state = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=folder, stderr=subprocess.DEVNULL)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         state = b"".join(path.read_bytes() for path in sorted(folder.rglob("*.py")))
     return zlib.crc32(state)

@@ -39,7 +39,7 @@ class IdleConnections:
         try:
             await peer.greet(member=True, expected_size=2)
             self.open.append(peer)
-        except (AssertionError, ConnectionError):
+        except AssertionError, ConnectionError:
             self.refused += 1
             peer.close()
             await wait_closed(peer)

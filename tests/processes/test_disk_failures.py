@@ -42,7 +42,7 @@ async def increment_until_failure(peer: Peer) -> int:
             padding = await kv(peer, 1_000_000 + count, op="put", key="padding", value=bytes(20_000))
             if not padding["ok"]:
                 break
-    except (AssertionError, ConnectionError):
+    except AssertionError, ConnectionError:
         pass  # The connection closed before the last reply.
     return count
 

@@ -361,7 +361,7 @@ def check_deepest_accepted_value(containers: Iterable[str], mode: CodecMode) -> 
     def is_refused(depth: int) -> bool:
         try:
             receive(depth, 0)
-        except (SerializationError, TypeError):  # a TypeError means that a key is not hashable
+        except SerializationError, TypeError:  # a TypeError means that a key is not hashable
             return True
         return False
 

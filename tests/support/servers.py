@@ -70,7 +70,7 @@ class StreamServer:
         while not self._is_closed:
             try:
                 connection, _ = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             connection.setblocking(False)
             task = self._loop.create_task(self._loop.connect_accepted_socket(self._new_protocol, connection))

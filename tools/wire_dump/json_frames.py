@@ -225,7 +225,7 @@ def _number[N: (int, float)](kind: Callable[[str], N], text: str, path: str) -> 
 def _bytes(content: Any, path: str) -> bytes:
     try:
         return bytes.fromhex(content)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise JsonError(f"{path}: expected {_FORMS['$bin']}; got {_brief(content)}") from None
 
 

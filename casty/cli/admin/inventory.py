@@ -109,7 +109,7 @@ def _certificate_files(folder: Path) -> list[Path]:
 def _read(path: Path) -> Entry:
     try:
         return Entry.parse(path.read_bytes())
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise ValueError(
             f"{path} holds no readable certificate, so its key and limits are unknown and it is never "
             "overwritten; restore the file, or move it away"

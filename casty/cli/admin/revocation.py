@@ -37,7 +37,7 @@ def certificate_in(path: Path) -> Certificate | None:
     """Return the first certificate in a PEM file, or None if the file is missing or has no valid one."""
     try:
         return next(iter(read_pem(path.read_bytes())), None)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

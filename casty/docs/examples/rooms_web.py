@@ -55,7 +55,7 @@ class WebServer(Actor[None]):
             try:
                 async for frame in socket:
                     await room.send(Paint(**frame.json()))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 await socket.close(code=WSCloseCode.UNSUPPORTED_DATA)
             finally:
                 await self.system.stop(viewer)

@@ -30,7 +30,7 @@ def read(directory: Path, cluster: str) -> frozenset[MetMember]:
         return frozenset(MetMember(str(node_id), str(address)) for node_id, address in pairs)
     except FileNotFoundError:
         return frozenset()
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         # The file exists only if a member was met. To ignore it could create a second cluster.
         return frozenset({MetMember(f"the members (listed in {path}, which is unreadable)", "")})
 

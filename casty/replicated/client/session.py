@@ -346,7 +346,7 @@ class SessionClient:
                 await self._endpoint.deadlines.wait(ended, deadline)
             if self._has_unknown_outcomes():  # a later request fences off the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
-        except (DeadlineExceededError, CommitUncertainError):
+        except DeadlineExceededError, CommitUncertainError:
             why = self._route.leader.problem() or "an earlier message from this client is still pending"
             raise self.ended or NotExecutedError(f"the read was not sent within {seconds:g} s: {why}") from None
         finally:

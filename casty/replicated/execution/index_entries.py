@@ -122,7 +122,7 @@ def _call_method(declared: DeclaredIndex, actor: object, key: str) -> list[objec
         result = cast("object", declared.definition.method(actor))
         is_iterable = hasattr(result, "__iter__")
         entries = list(islice(cast("Iterable[object]", result), ENTRIES_MAX + 1)) if is_iterable else None
-    except (UnreadableError, StorageError):
+    except UnreadableError, StorageError:
         raise
     except _ContextUsedError as error:
         raise _invalid(

@@ -251,7 +251,7 @@ def revision_of(name: str) -> bytes | None:
     try:
         index, number = map(int, name.split("."))
         return index.to_bytes(8) + number.to_bytes(8)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -45,7 +45,7 @@ def _decode_page(response: Response) -> tuple[Seen, list[bytes], bool]:
             (key, Response(status, data).value if status == "ok" else status) for _, key, status, data in items
         ]
         return seen, [*(each[0] for each in items), end], is_up_to_date
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ExpectationFailed("ok with [items, cursor, up_to_date]", response_text(*response)) from None
 
 

@@ -62,7 +62,7 @@ def _allow_tracing_hook(suite_pid: int) -> Callable[[], object]:
         import ctypes
 
         prctl = ctypes.CDLL(None).prctl
-    except (ImportError, OSError, AttributeError):  # the node's Python lacks ctypes, or this is not Linux
+    except ImportError, OSError, AttributeError:  # the node's Python lacks ctypes, or this is not Linux
         return lambda: None
     return lambda: prctl(PR_SET_PTRACER, ctypes.c_ulong(suite_pid), 0, 0, 0)
 

@@ -117,7 +117,7 @@ class SeaweedFS:
                 socket.create_connection(("127.0.0.1", self._ports["s3.port"]), timeout=5).close()
                 # The first write through S3 can still wait for over 10 seconds, which a new cluster does not.
                 self._open_store().put("ready", bytes(4096))
-            except (OSError, GenericError):
+            except OSError, GenericError:
                 time.sleep(0.1)
             else:
                 return

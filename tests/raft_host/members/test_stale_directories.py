@@ -198,5 +198,5 @@ async def rest_of(peer: Peer) -> AsyncIterator[ReceivedFrame]:
     while True:
         try:
             yield await peer.next()
-        except (AssertionError, ConnectionError):
+        except AssertionError, ConnectionError:
             return

@@ -139,7 +139,7 @@ class Members:
             try:
                 if token_of(name).encode() in file.read_bytes():
                     found.append(file.relative_to(self._folder))
-            except (FileNotFoundError, IsADirectoryError):
+            except FileNotFoundError, IsADirectoryError:
                 continue
         return found
 

@@ -156,7 +156,7 @@ def fuzz_arguments(rng: random.Random) -> None:
     try:
         frame_of(json.loads(mutate(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
         parse_names(mutate(rng, b"n1=127.0.0.1:1,n2=2", 1).decode("utf-8", "replace"))
-    except (UsageError, json.JSONDecodeError):
+    except UsageError, json.JSONDecodeError:
         pass
 
 

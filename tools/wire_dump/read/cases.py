@@ -74,6 +74,6 @@ def read_verdict(recording: str) -> CaseVerdict | None:
     try:
         saved = json.loads(path.with_name(CASE_FILE).read_text(encoding="utf-8"))
         return CaseVerdict(str(saved["case"]["id"]), str(saved["outcome"]["state"]), path.parent)
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, RecursionError:
         # The frames are still worth checking if the case was interrupted, and so has no outcome.
         return None

@@ -126,7 +126,7 @@ class PacketParser:
                     name = _PROTOCOLS.get(protocol)
                     raise SkippedPacketError(f"of {name}" if name else f"of IP protocol {protocol}")
                 kind, at = find(data, at)
-        except (error, IndexError):
+        except error, IndexError:
             cut = len(data) < size
             raise SkippedPacketError(
                 "cut off within their headers" if cut else "with a truncated header"

@@ -110,7 +110,7 @@ def _apply(value: Any, symbol: str, wanted: Any) -> bool:
         return False  # In a filter, true does not equal 1.
     try:
         return _OPERATORS[symbol](value, wanted)
-    except (TypeError, ArithmeticError):  # A decimal NaN raises the latter.
+    except TypeError, ArithmeticError:  # A decimal NaN raises the latter.
         return False
 
 
