@@ -10,7 +10,6 @@ import gc
 import inspect
 import logging
 import os
-import re
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
