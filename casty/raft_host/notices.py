@@ -116,11 +116,11 @@ def _membership_line(
             )
         case WaitingToBeAdded(me, members):
             about = f"{me} is new or has lost its data, and waits to be added"
-            advice = f"casty members add {me.node_id}"
+            advice = admission_advice(me)
             if is_in_memory:
                 advice = (
-                    f"the leader readmits a restarted member by itself, and `{advice}` adds a new one; "
-                    f"but {LOST_MAJORITY_ADVICE}"
+                    "the leader readmits a restarted member by itself, and "
+                    f"`casty members add {me.node_id}` adds a new one; but {LOST_MAJORITY_ADVICE}"
                 )
             text = f"{about} to the same cluster as {_names(members)}: {advice}"
             return LogLine(level, text, about)
@@ -147,6 +147,17 @@ def _membership_line(
         case _:
             assert_never(notice)
     return LogLine(level, text, text)
+
+
+def admission_advice(server: ServerId) -> str:
+    """Name the commands that `casty status` suggests for a server that waits to be added to a cluster.
+
+    Such a server has not seen the list of members, so it cannot tell which of the two applies.
+    """
+    return (
+        f"if it has lost its data, run `casty members replace {server.node_id}`; "
+        f"if it is new, run `casty members add {server.node_id}`"
+    )
 
 
 def _names(servers: Iterable[ServerId]) -> str:

@@ -78,7 +78,8 @@ LINES: list[tuple[Notice, str]] = [
     (
         WaitingToBeAdded(N4, THREE),
         "WARNING n4/04040404 is new or has lost its data, and waits to be added to the same cluster as "
-        "n1/01010101, n2/02020202, n3/03030303: casty members add n4",
+        "n1/01010101, n2/02020202, n3/03030303: if it has lost its data, run `casty members replace n4`; "
+        "if it is new, run `casty members add n4`",
     ),
 ]
 
