@@ -37,7 +37,19 @@ _SHELL_ARGUMENT: Final = re.compile(r""" *(?:--[a-z-]+ (?!-))?(?:'[^']*'|"(?:\\.
 
 def say(*messages: str) -> None:
     """Print each message on standard output. A message may have several lines."""
-    print(format_text("\n".join(messages), sys.stdout))
+    write(format_text("\n".join(messages), sys.stdout))
+
+
+def write(text: str, *, flush: bool = True) -> bool:
+    """Print text that is already escaped on standard output. Return False if the reader of a pipe has gone.
+
+    A reader such as `head` may leave at any time. That must not interrupt a change or alter the exit status.
+    """
+    try:
+        print(text, flush=flush)
+    except BrokenPipeError:
+        return False
+    return True
 
 
 def warn(message: str) -> None:

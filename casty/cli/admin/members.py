@@ -12,7 +12,7 @@ from casty.base.stalls import POLL_SECONDS_MAX
 from casty.base.threads import run_in_thread
 from casty.cli.admin.progress import ProgressLine
 from casty.cli.admin.status import fetch_cluster_report, fetch_report, format_report
-from casty.cli.output import say
+from casty.cli.output import say, write
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import Listed, Report
@@ -36,7 +36,7 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         waiting = ", ".join(report.others) or "none"
         text = f"{error}. Check the new node's id, seeds and log. Nodes that can be added now: {waiting}"
         raise ChangeRefusedError(text) from None
-    print(format_report(await fetch_report(system), arguments.options))
+    write(format_report(await fetch_report(system), arguments.options))
     return 0
 
 
@@ -104,7 +104,7 @@ def is_confirmed() -> bool:
     try:
         return input("Type yes to continue: ").strip().lower() in ("y", "yes")
     except EOFError:
-        print()
+        say("")
         return False
 
 

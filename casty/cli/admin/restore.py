@@ -315,5 +315,5 @@ def _is_confirmed(node_id: str) -> bool:
     try:
         return input(f"Type the node's id ({node_id}) to continue: ") == node_id
     except EOFError:
-        print()
+        say("")
         return False
