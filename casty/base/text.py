@@ -12,6 +12,8 @@ SHOWN_MAX: Final = 100
 CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 """Matches control characters, which are not allowed in names (spec MSG-11)."""
 
+_ESCAPE: Final = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U00(?:0[0-9a-f]|10)[0-9a-f]{4})")
+
 
 def clipped(text: str) -> str:
     """Truncate a long string, marking the cut with an ellipsis."""
@@ -47,6 +49,33 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+
+
+def escape_name(name: str) -> str:
+    """Like `printable`, for an actor's address or a lease's name that a user may paste into a command.
+
+    A backslash that `unescape_name` would take for an escape is escaped too. Otherwise two actors could be
+    listed alike, and a command could delete the wrong one.
+    """
+
+    def protect(found: re.Match[str]) -> str:
+        return found[0] if _unescaped(found) == found[0] else f"\\x5c{found[1]}"
+
+    return printable(_ESCAPE.sub(protect, name))
+
+
+def unescape_name(text: str) -> str:
+    """Return the name that `escape_name` shows as `text`. All other backslashes stand for themselves."""
+    return _ESCAPE.sub(_unescaped, text)
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    character = chr(int(escape[1][1:], 16))
+    if escape[0] == "\\x5c":
+        return character
+    # No name has a control character or a surrogate, so text that looks like one is meant literally.
+    is_in_names = not CONTROL.match(character) and packable(character) == character
+    return character if is_in_names and printable(character) == escape[0] else escape[0]
 
 
 def shown(value: object) -> str:

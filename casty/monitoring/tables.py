@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from casty.base.text import in_units, printable
+from casty.base.text import escape_name, in_units, printable
 from casty.monitoring.archive import ArchiveReport
 from casty.monitoring.formatting import duration
 from casty.monitoring.hosts import DistributedType
@@ -133,6 +133,6 @@ def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]
 
 def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:
     """Return the tables of the "busiest" and "largest" replicated actors, each with a header row."""
-    busiest = [(printable(address), _number(count)) for address, count in top["busiest"]]
-    largest = [(printable(address), in_units(size)) for address, size in top["largest"]]
+    busiest = [(escape_name(address), _number(count)) for address, count in top["busiest"]]
+    largest = [(escape_name(address), in_units(size)) for address, size in top["largest"]]
     return {"busiest": [("ACTOR", "MESSAGES"), *busiest], "largest": [("ACTOR", "SIZE"), *largest]}

@@ -8,11 +8,12 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, cast
 
-from casty.base.text import clipped, printable
+from casty.base.shell import UNQUOTABLE, shell_word
+from casty.base.text import clipped, escape_name, printable
 from casty.cli.admin.progress import run_scan
 from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.admin.tables import Block, TextTable, format_blocks
-from casty.cli.output import warn
+from casty.cli.output import warn, write
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import (
     ActorNotFoundError,
@@ -128,9 +129,9 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
 
 def _print[T](answer: T, lines: Callable[[T], Iterator[Block]], arguments: argparse.Namespace) -> None:
     if arguments.json:
-        print(json.dumps(answer))
+        write(json.dumps(answer))
     else:
-        print(format_blocks(lines(answer), sys.stdout))
+        write(format_blocks(lines(answer), sys.stdout))
 
 
 async def _list_types(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
@@ -146,12 +147,18 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
     async for key in system.keys(arguments.name, prefix=arguments.prefix, timeout=arguments.timeout):
         address = address_of(arguments.name, key)
         count = count + 1
-        if arguments.json:
-            print(json.dumps(address))
-        else:
-            print(printable(address))
+        line = json.dumps(address) if arguments.json else _listed_address(address)
+        if not write(line, flush=False):
+            return
     if not count:
         warn(f"casty actors: no stored actor has the prefix {f'{arguments.name}/{arguments.prefix}'!r}")
+
+
+def _listed_address(address: str) -> str:
+    """Return an address as the other commands accept it. On a terminal, it is also quoted for the shell."""
+    text = escape_name(address)
+    word = shell_word(text)
+    return word if sys.stdout.isatty() and word != UNQUOTABLE else text
 
 
 # ------------------------------------------------------------------------------------- the answers as JSON
@@ -198,7 +205,7 @@ def _decoded_attribute(stored: Any) -> str | Message:
 
 
 def _type_lines(answer: Message) -> Iterator[Block]:
-    rows = [(name, f"{count:,}") for name, count in answer["types"].items()]
+    rows = [(escape_name(name), f"{count:,}") for name, count in answer["types"].items()]
     if rows:
         yield TextTable([("TYPE", "ACTORS"), *rows])
     else:
@@ -207,7 +214,7 @@ def _type_lines(answer: Message) -> Iterator[Block]:
 
 def _actor_lines(actor: Message, options: str) -> Iterator[str]:
     if actor["version"] is None:
-        yield f"{actor['actor']} has no stored state"
+        yield f"{escape_name(actor['actor'])} has no stored state"
     else:
         yield from _state_lines(actor)
     if actor.get("jobs"):
@@ -223,7 +230,7 @@ def _actor_lines(actor: Message, options: str) -> Iterator[str]:
 
 
 def _state_lines(actor: Message) -> Iterator[str]:
-    yield f"{actor['actor']}, version {actor['version']}"
+    yield f"{escape_name(actor['actor'])}, version {actor['version']}"
     for name, value in actor["attributes"].items():
         note = ""
         if name.endswith(UNKNOWN_SUFFIX):
@@ -266,7 +273,7 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
         yield from ("", "Waiting messages (the oldest for each sender and receiver):")
     for item in outbox["channels"]:
         if item["timer"]:
-            what = f"timer of {item['receiver']}, due"
+            what = f"timer of {escape_name(item['receiver'])}, due"
         else:
             what = f"{_route(item)}, sent"
         if item["size"] > 1:
@@ -342,10 +349,11 @@ def _open_job_lines(job: ListedJob) -> Iterator[str]:
         yield f"    {job['error']}"
 
 
-def _route(item: Mapping[str, object]) -> str:
+def _route(item: Mapping[str, Any]) -> str:
+    sender = escape_name(item["sender"])
     if "job_id" in item:
-        return f"job {item['job_id']} of {item['sender']}"
-    return f"from {item['sender']} to {item['receiver']}"
+        return f"job {item['job_id']} of {sender}"
+    return f"from {sender} to {escape_name(item['receiver'])}"
 
 
 def _more(indent: str, count: int) -> list[str]:
