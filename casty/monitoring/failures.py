@@ -12,7 +12,7 @@ import re
 from typing import Any, Final, cast, get_args
 from urllib.parse import urlencode
 
-from casty.base.text import printable, truncate_utf8
+from casty.base.text import escape_name, printable, truncate_utf8
 from casty.cluster.parts import Parts
 from casty.monitoring.browse import Link, NotStoredError, Row, Section
 from casty.monitoring.traffic import NUMBER_MAX, ask_monitors, member_ids
@@ -30,6 +30,9 @@ from casty.runtime.failure_log import (
 )
 
 NO_TRACEBACK: Final = "None. Casty itself failed the message, or the exception was raised in a job's worker."
+WORKERS_NOTE: Final = (
+    "Attempts that fail in a worker process are not listed. See the job's last error, or the worker's log."
+)
 
 _ID: Final = re.compile("[0-9a-f]{1,32}")
 _SOURCES: Final[frozenset[str]] = frozenset(get_args(Source.__value__))
@@ -47,6 +50,7 @@ async def failure_list(parts: Parts) -> list[dict[str, Any]]:
     notes: list[str] = []
     if missing := sorted(members - by_node.keys()):
         notes.append(f"Not listed: {', '.join(missing)} (browsing is off, or no answer).")
+    notes.append(WORKERS_NOTE)
     header = ("error", "actor", "message", "time", "count", "node")
     return [Section("Recent failures", header, rows, notes)._asdict()]
 
@@ -144,7 +148,7 @@ def _actor_cell(failure: Failure) -> str | Link:
     """Return the table cell that names a failure's actor, which links to its page if it is replicated."""
     address = failure.actor
     if failure.source != "actor" and store_keys.is_address(address):
-        return Link(printable(address), urlencode({"view": "actor", "name": address}))
+        return Link(escape_name(address), urlencode({"view": "actor", "name": address}))
     if instance := _INSTANCE_ADDRESS.fullmatch(address):
         return printable(instance[1])
     return printable(address)
