@@ -15,7 +15,8 @@ from urllib.parse import parse_qsl, urlencode
 
 from casty.base.addresses import split_address
 from casty.base.sorted_map import OrderedMap
-from casty.base.text import printable, shown
+from casty.base.text import escape_name, printable, shown, unescape_name
+from casty.monitoring.alerts import command_line
 from casty.monitoring.formatting import counted, duration
 from casty.monitoring.tables import backlog_rows, job_rows, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_lines, value_text
@@ -59,6 +60,10 @@ class Code(NamedTuple):
     """Text whose line breaks and indentation the page preserves."""
 
     lines: Iterable[str]
+    commands: Sequence[str] = ()
+    """The shell commands that show the whole value. The page offers them if it shows less."""
+    is_omitted: bool = False
+    """Whether the lines give only the size of the value."""
 
 
 type Row = Sequence[str | Link | Code]
@@ -85,8 +90,10 @@ class StoreBrowser:
         self._lock = asyncio.Lock()
         self._slice_start = 0.0
 
-    async def render(self, query: str) -> list[dict[str, Any]]:
+    async def render(self, query: str, options: str = "") -> list[dict[str, Any]]:
         """Return the sections of the view that a URL query string selects, ready for JSON.
+
+        `options` holds the connection options, such as `--seeds`, to add to each suggested command.
 
         Raises:
             BadQueryError: A parameter is missing or invalid.
@@ -97,7 +104,7 @@ class StoreBrowser:
             try:
                 # A copy-on-write snapshot keeps the view consistent while batches are applied.
                 with self._replicas.store.data.uncached().copy() as data:
-                    view = _View(data, self._replicas.clock.now(), dict(parse_qsl(query)))
+                    view = _View(data, self._replicas.clock.now(), dict(parse_qsl(query)), options)
                     return [await self._render_section(section) for section in view.sections()]
             finally:
                 await self._throttle(0)
@@ -121,10 +128,11 @@ class StoreBrowser:
 class _View:
     """Builds the sections for one request from a snapshot of the store."""
 
-    def __init__(self, data: OrderedMap, now: Millis, query: Mapping[str, str]) -> None:
+    def __init__(self, data: OrderedMap, now: Millis, query: Mapping[str, str], options: str) -> None:
         self._data = data
         self._now = now
         self._query = query
+        self._options = options
 
     def sections(self) -> Iterator[Section]:
         match self._query:
@@ -164,7 +172,10 @@ class _View:
 
     def _actor_types(self) -> Iterator[Section]:
         rows: Iterator[Row] = (
-            [_link(name, view="type", name=name), f"{inspection.actors(self._data, name).count():,}"]
+            [
+                _link(escape_name(name), view="type", name=name),
+                f"{inspection.actors(self._data, name).count():,}",
+            ]
             for name in inspection.actor_types(self._data)
         )
         yield Section("Actor types", ("type", "actors"), rows)
@@ -177,15 +188,22 @@ class _View:
             keys = IndexKeys(index.actor_type, index.name)
             state: str | Link = index.state
             if index.actor:
-                state = _link(f"stuck at {index.actor}", view="actor", name=index.actor)
+                state = _link(f"stuck at {escape_name(index.actor)}", view="actor", name=index.actor)
             unique = "yes" if index.is_unique else "no"
             yield [str(keys), unique, state, f"{index.percent} %", f"{self._data.count(keys.entries):,}"]
 
     def _actors(self, name: str) -> Iterator[Section]:
-        listing = inspection.actors(self._data, name, self._query.get("prefix", ""))
+        listing = inspection.actors(self._data, name, self._key_prefix(name))
         yield self._paginated(
             "Actors", ("actor", "version", "rows", "timers", "jobs"), listing, self._actor_row
         )
+
+    def _key_prefix(self, name: str) -> str:
+        """Return the key prefix that the filter selects. It holds the start of a key or of a listed address."""
+        text = unescape_name(self._query.get("prefix", ""))
+        if text == name and self._data.get(store_keys.actor_key(name)) is not None:
+            return ""  # the address of the actor whose key is empty
+        return text.removeprefix(f"{name}/")
 
     def _actor_row(self, actor: tuple[str, bytes]) -> Row:
         address, record = actor
@@ -206,7 +224,10 @@ class _View:
             if isinstance(stored, int):
                 rows = inspection.table_rows(data, address, stored)
                 yield self._paginated(
-                    f"Table {name.removesuffix(store_keys.UNKNOWN_SUFFIX)}", ("key", "value"), rows, _table_row
+                    f"Table {name.removesuffix(store_keys.UNKNOWN_SUFFIX)}",
+                    ("key", "value"),
+                    rows,
+                    self._table_row,
                 )
         if stored_indexes(data, split_address(address)[0]):
             yield Section("Indexes", ("index", "entries"), self._entry_counts(address))
@@ -227,9 +248,23 @@ class _View:
         if name.endswith(store_keys.UNKNOWN_SUFFIX):
             name = f"{name.removesuffix(store_keys.UNKNOWN_SUFFIX)} (kept for another version of the class)"
         if isinstance(stored, bytes):
-            return [name, _indented(inspection.value_or_size(stored))]
+            commands = [command_line("actors show", escape_name(address), options=self._options)]
+            if len(stored) > inspection.ATTRIBUTE_BYTES_MAX:
+                commands = self._export_commands()
+            return [name, _indented(inspection.value_or_size(stored), commands)]
         size = inspection.table_rows(self._data, address, stored).count()
         return [name, f"Table with {counted(size, 'row')}"]
+
+    def _table_row(self, row: list[bytes | int]) -> Row:
+        key, value = row
+        # `casty actors show` prints only a table's first rows, and omits large ones.
+        return [value_text(key), _indented(value, self._export_commands())]
+
+    def _export_commands(self) -> list[str]:
+        return [
+            command_line("backup create", "casty.backup", options=self._options),
+            command_line("export", "casty.backup", "casty.sqlite", options=""),
+        ]
 
     def _queue(self, name: str) -> StoredQueue:
         if self._data.get(store_keys.actor_key(QUEUES + name)) is None:
@@ -312,12 +347,15 @@ def _checked_address(text: str) -> str:
     return text
 
 
-def _display(cell: str | Link | Code) -> str | Link | dict[str, str]:
+def _display(cell: str | Link | Code) -> str | Link | dict[str, object]:
     """Truncate long text, and escape invisible characters such as bidirectional overrides."""
     if isinstance(cell, Link):
         return cell._replace(text=printable(cell.text))
     if isinstance(cell, Code):
-        return {"code": _leading_lines(cell.lines)}
+        code = _leading_lines(cell.lines)
+        if cell.commands and (cell.is_omitted or len(code) > CELL_CHARACTERS_MAX):
+            return {"code": code, "commands": cell.commands}
+        return {"code": code}
     text = printable(cell[:CELL_CHARACTERS_MAX])
     if len(cell) > CELL_CHARACTERS_MAX:
         text += f"… ({len(cell):,} characters)"
@@ -334,8 +372,8 @@ def _leading_lines(lines: Iterable[str]) -> str:
     return text.removesuffix("\n")
 
 
-def _indented(stored: bytes | int) -> Code:
-    return Code(value_lines(stored, LINE_CHARACTERS_MAX))
+def _indented(stored: bytes | int, commands: Sequence[str] = ()) -> Code:
+    return Code(value_lines(stored, LINE_CHARACTERS_MAX), commands, is_omitted=isinstance(stored, int))
 
 
 def _link(text: str, **query: str) -> Link:
@@ -346,7 +384,7 @@ def _actor_link(address: str) -> Link:
     if address.startswith(QUEUES):
         name = address.removeprefix(QUEUES)
         return _link(name, view="class", name=name)
-    return _link(address, view="actor", name=address)
+    return _link(escape_name(address), view="actor", name=address)
 
 
 def _job_link(item: Item, job_class: str) -> Link:
@@ -358,11 +396,6 @@ def _progress_text(job: Item) -> str:
     if job["progress"] is None:
         return "-"
     return value_text(job["progress"])
-
-
-def _table_row(row: list[bytes | int]) -> Row:
-    key, value = row
-    return [value_text(key), _indented(value)]
 
 
 def _timer_row(timer: Item) -> Row:

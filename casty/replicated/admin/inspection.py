@@ -37,6 +37,9 @@ from casty.serialization.packing import unpack
 VALUE_BYTES_MAX: Final = 16_384
 """The largest value that a listing shows, in bytes. For larger values, only the size is shown."""
 
+ATTRIBUTE_BYTES_MAX: Final = 64 * VALUE_BYTES_MAX
+"""The largest attribute that the report on one actor shows, in bytes."""
+
 DEAD_LETTER_PREFIX: Final = "d"
 """The prefix that distinguishes a dead letter's id from the id of the timer that produced the letter."""
 
@@ -309,7 +312,7 @@ def _attributes(data: OrderedMap, address: str, record: bytes) -> Report:
     attributes: Report = {}
     for name, stored in store_keys.attributes_of(record).items():
         if isinstance(stored, bytes):
-            attributes[name] = value_or_size(stored, 64 * VALUE_BYTES_MAX)
+            attributes[name] = value_or_size(stored, ATTRIBUTE_BYTES_MAX)
         else:
             rows = table_rows(data, address, stored)
             attributes[name] = {"size": rows.count(), "rows": list(rows.page(ITEMS_MAX))}
