@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from casty.base.arguments import checked_seconds, checked_timeout
 from casty.cluster.arguments import checked_duration, checked_keys, checked_name
 from casty.replicated.api.actor import Query
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
-
-if TYPE_CHECKING:
-    from casty.replicated.jobs.worker import Workers
-    from casty.replicated.leases.client import Lease, LeaseClient
+lazy from casty.replicated.jobs.worker import Workers
+lazy from casty.replicated.leases.client import Lease, LeaseClient
 
 
 class CallParts(Protocol):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import subprocess
+import sys
+import typing
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -86,7 +89,15 @@ def test_client_without_a_leader_raises_a_casty_error() -> None:
         client.wait_ready(0.01)
 
 
-@pytest.mark.parametrize("name", ["events", "types"])
-def test_public_submodule_needs_no_import(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(vars(casty), name, raising=False)
-    assert getattr(casty, name).__name__ == f"casty.{name}"
+@pytest.mark.extended
+def test_public_submodules_need_no_import() -> None:
+    code = "import casty; print(casty.events.__name__, casty.types.__name__)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "casty.events casty.types\n"
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["distribute", "events", "health", "lease", "set_apply_callback", "set_snapshot_callbacks", "singleton"],
+)
+def test_the_annotations_of_a_node_s_methods_can_be_resolved(name: str) -> None:
+    assert "return" in typing.get_type_hints(getattr(casty.DistributedActorSystem, name))
