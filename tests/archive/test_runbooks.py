@@ -79,13 +79,13 @@ def setup(system):
 
 
 def commands_under(heading: str) -> list[str]:
-    """Return the lines of the shell blocks under `heading` in `restore-runbooks.md`."""
+    """Return the lines of the shell blocks under `heading` in `restore.md`."""
     section = PAGE.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     return "".join(re.findall(r"(?s)```sh\n(.*?)```", section)).splitlines()
 
 
 def podman_container() -> files.Launch:
-    """Return the command and environment of the `podman run` container in `restore-runbooks.md`."""
+    """Return the command and environment of the `podman run` container in `restore.md`."""
     command = "\n".join(commands_under("Restore a container onto an empty disk"))
     words = shlex.split(command.replace("\\\n", ""))
     variables = dict(value.split("=", 1) for option, value in itertools.pairwise(words) if option == "--env")
@@ -111,7 +111,7 @@ def kubernetes_pod(number: int = 0) -> files.Launch:
 class Machine:
     """A stand-in for an operator's machine: a directory with the application, and a free loopback port.
 
-    It runs the commands of `restore-runbooks.md` there, and runs their containers as plain processes.
+    It runs the commands of `restore.md` there, and runs their containers as plain processes.
     """
 
     def __init__(self, folder: Path, url: str, variables: Mapping[str, str]) -> None:
@@ -185,7 +185,7 @@ class Machine:
 
     @contextlib.asynccontextmanager
     async def follow(self, heading: str) -> AsyncIterator[str]:
-        """Run the commands under `heading` in `restore-runbooks.md`, and yield their output.
+        """Run the commands under `heading` in `restore.md`, and yield their output.
 
         They must all succeed. Any node that they start keeps running until the end of the block.
         """

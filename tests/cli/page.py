@@ -2,6 +2,7 @@
 
 The pages share one cluster, in the order of `PAGES`.
 `python -m tests.cli.page` writes the output into the pages. `test_docs.py` compares it.
+A line `...` on a page stands for any number of lines. `page_output.txt` has those commands' whole output.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ STEP = re.compile(
 )
 COMMAND = re.compile(r"^(?P<machine>n\d)?\$ (?P<line>.*)\n(?P<output>(?:(?!(?:n\d)?\$ ).*\n)*)", re.MULTILINE)
 QUESTION = re.compile(r"( to continue: )(\w*\n)?")
+OMITTED = "...\n"
+WHOLE_OUTPUT = Path(__file__).with_name("page_output.txt")
 
 APPLICATION = """
 from casty import ReplicatedActor
@@ -82,15 +85,17 @@ NEW_SECONDS = 6.0
 
 
 async def with_output() -> dict[Path, str]:
-    """Run the commands on all pages, and return each page's text with their current output."""
+    """Run the commands on all pages, and return the text of each page and `WHOLE_OUTPUT` with their output."""
     with tempfile.TemporaryDirectory() as folder, chdir(folder), patch.dict(os.environ):
         async with AsyncExitStack() as started:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
             machines = Machines(Path(folder), started)
-            return {page: await _run_page(page.read_text(), machines) for page in PAGES}
+            excerpts = Excerpts(machines)
+            texts = {page: await _run_page(page.read_text(), machines, excerpts) for page in PAGES}
+            return texts | {WHOLE_OUTPUT: excerpts.transcript}
 
 
-async def _run_page(page: str, machines: Machines) -> str:
+async def _run_page(page: str, machines: Machines, excerpts: Excerpts) -> str:
     written = ""
     end = 0
     for step in STEP.finditer(page):
@@ -103,10 +108,29 @@ async def _run_page(page: str, machines: Machines) -> str:
         written += page[end : step.start("commands")]
         for command in COMMAND.finditer(step["commands"]):
             machine, line, expected = command.groups()
-            output = await machines.run(machine or "", line, expected)
+            runner = excerpts if OMITTED in expected else machines
+            output = await runner.run(machine or "", line, expected)
             written += f"{machine or ''}$ {line}\n{output}"
         end = step.end("commands")
     return written + page[end:]
+
+
+class Excerpts:
+    """Runs the commands whose output the pages shorten, and records the whole output."""
+
+    def __init__(self, machines: Machines) -> None:
+        self._machines = machines
+        self._expected = defaultdict[str, list[str]](list)
+        for _, line, output in COMMAND.findall(WHOLE_OUTPUT.read_text()):
+            self._expected[line].append(output)
+        self.transcript = ""
+
+    async def run(self, machine: str, line: str, shown: str) -> str:
+        """Run a command line, and return `shown` if it is an excerpt of the output, or else the output."""
+        expected = self._expected[line].pop(0) if self._expected[line] else shown
+        output = await self._machines.run(machine, line, expected)
+        self.transcript += f"{machine}$ {line}\n{output}"
+        return shown if _matches(shown, output) else output
 
 
 class Machines:
@@ -214,10 +238,7 @@ class Machines:
                 done = await casty(*arguments)
             assert not done.err or "--restarted" in arguments, done  # That option reports long waits.
             output = asked + QUESTION.sub(rf"\1{typed}", _replaced(done.out, names))
-            if normalize_output(output) == normalize_output(expected) or arguments[0] not in (
-                "members",
-                "status",
-            ):
+            if _matches(expected, output) or arguments[0] not in ("members", "status"):
                 return output
             if time.monotonic() > end or "--restarted" in arguments:
                 return output
@@ -241,6 +262,16 @@ def _replaced(text: str, names: dict[str, str]) -> str:
     for old, new in names.items():
         text = re.sub(rf"(?<![\w./-]){re.escape(old)}(?![\w/-])", new, text)
     return text
+
+
+def is_excerpt(shown: str, output: str) -> bool:
+    """Return whether `shown` equals `output`, if each line `...` stands for any number of lines."""
+    parts = re.split(rf"(?m)^{re.escape(OMITTED)}", shown)
+    return re.fullmatch(r"(?:.*\n)*".join(map(re.escape, parts)), output) is not None
+
+
+def _matches(expected: str, output: str) -> bool:
+    return is_excerpt(normalize_output(expected), normalize_output(output))
 
 
 def normalize_output(text: str) -> str:

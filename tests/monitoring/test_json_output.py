@@ -9,7 +9,8 @@ from casty.monitoring.json_output import ListedBacklog, ListedClass, ListedJob, 
 from casty.monitoring.report import Report
 
 PAGE = resources.files("casty").joinpath("docs/operations/monitor.md").read_text(encoding="utf-8")
-STATUS_TABLE, JOBS_TABLE = PAGE.partition("### JSON output")[2].split("`casty actors jobs --json`")
+SECTION = PAGE.partition("### JSON output")[2].partition("\n## ")[0]
+STATUS_TABLE, JOBS_TABLE = SECTION.split("`casty actors jobs --json`")
 
 
 def keys_in(text: str) -> set[str]:

@@ -15,13 +15,13 @@ from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.cluster.shutdown import Cutoff
 from casty.monitoring.metrics import METRICS
 from casty.network.connection import LINGER_SECONDS
-from deploy_check import files, programs
+from deploy_check import files, kubernetes, programs
 from stress.nodes import CheckError
 
 RESERVED_SECONDS = max(Cutoff) + LINGER_SECONDS + STOP_BACKUP_SECONDS + STOP_SEGMENTS_SECONDS
 """How much longer than `shutdown_timeout` a shutdown can take. A process manager must allow for both."""
 
-DOCS = files.PAGE.parent.parent
+DOCS = files.DEPLOY.parent
 
 
 def settings_of(launch: files.Launch, command: str = "node") -> Settings:
@@ -43,8 +43,25 @@ def test_the_rules_name_only_metrics_that_exist() -> None:
     assert named and named <= known
 
 
-def test_the_page_of_the_alerts_is_up_to_date() -> None:
-    assert files.PAGE.read_text() == files.page(), "run tools/dev deploy-check --write"
+def test_each_alert_tells_the_operator_why_it_matters_and_what_to_do() -> None:
+    assert files.rules()
+    for rule in files.rules():
+        assert all(rule["annotations"].get(key) for key in ("summary", "reason", "remedy")), rule["alert"]
+
+
+@pytest.mark.parametrize(
+    ("heading", "count"),
+    [
+        ("Install", 1),
+        ("Deploy or grow", 1),
+        ("Roll back", 1),
+        ("Shrink", 1),
+        ("Replace a volume", 1),
+        ("Restore", 2),
+    ],
+)
+def test_the_kubernetes_check_finds_its_commands_in_the_manual(heading: str, count: int) -> None:
+    assert len(kubernetes.blocks_under(heading)) == count
 
 
 @pytest.mark.parametrize("launch", [files.unit(), files.image()], ids=["unit", "image"])

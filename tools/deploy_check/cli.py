@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from casty.cli.console import complain, program
-from deploy_check import files, kubernetes, live, programs, static
+from deploy_check import kubernetes, live, programs, static
 from stress.nodes import CheckError
 
 CHECKS: Final[dict[str, tuple[Callable[[Path], None], list[str]]]] = {
@@ -29,7 +29,6 @@ def main() -> int:
         prog="tools/dev deploy-check", description="Checks casty/docs/deploy.", allow_abbrev=False
     )
     parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (the defaults), or kubernetes")
-    parser.add_argument("--write", action="store_true", help="only regenerate the alerts page")
     group = parser.add_argument_group("required for kubernetes")
     group.add_argument("--kubeconfig", type=Path, metavar="FILE", help="the cluster to create a namespace in")
     group.add_argument("--image", metavar="REPOSITORY:TAG", help="the shop's image, available to that cluster")
@@ -39,9 +38,6 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := set(arguments.check) - {*CHECKS, "kubernetes"}:
         parser.error(f"unknown checks: {', '.join(sorted(unknown))}")
-    if arguments.write:
-        files.PAGE.write_text(files.page(), encoding="utf-8")
-        return 0
     chosen = {name: CHECKS[name] for name in CHECKS if name in (arguments.check or CHECKS)}
     options = {name: getattr(arguments, name) for name in ("kubeconfig", "image", "archive_env")}
     if "kubernetes" in arguments.check or any(options.values()):

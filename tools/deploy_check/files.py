@@ -1,10 +1,9 @@
-"""Parses the deployment files and generates the manual's alerts page, without any external program."""
+"""Parses the deployment files without any external program."""
 
 from __future__ import annotations
 
 import json
 import shlex
-import textwrap
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -12,8 +11,6 @@ import yaml
 
 DEPLOY: Final = Path(__file__).resolve().parents[2] / "casty" / "docs" / "deploy"
 CHART: Final = DEPLOY / "chart"
-PAGE: Final = DEPLOY.parent / "operations" / "monitor.md"
-MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
 
 
 class Launch(NamedTuple):
@@ -33,17 +30,6 @@ def text_of(name: str) -> str:
 def rules() -> list[dict[str, Any]]:
     """Return the Prometheus alert rules in `alerts.yml`."""
     return [rule for group in yaml.safe_load(text_of("alerts.yml"))["groups"] for rule in group["rules"]]
-
-
-def page() -> str:
-    """Return the up-to-date alerts page: its handwritten introduction, followed by a section for each rule."""
-    parts = [PAGE.read_text(encoding="utf-8").partition(MARK)[0] + MARK]
-    for rule in rules():
-        notes = rule["annotations"]
-        condition = f"`{rule['expr']}` for {rule['for']}; {rule['labels']['severity']}."
-        texts = (textwrap.fill(f"**{key.title()}.** {notes[key]}", 120) for key in ("reason", "remedy"))
-        parts += (f"{part}\n" for part in (f"### {rule['alert']}", condition, *texts))
-    return "\n".join(parts)
 
 
 def unit(name: str = "casty.service") -> Launch:

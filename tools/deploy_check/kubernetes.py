@@ -64,9 +64,9 @@ def check_kubernetes(folder: Path, *, kubeconfig: Path, image: str, archive_env:
 
 
 def blocks_under(heading: str, language: str = "sh") -> list[str]:
-    """Return the code blocks under a heading of the Kubernetes page, with the chart's path made absolute."""
+    """Return the code blocks under a heading of `deploy.md`, with the chart's path made absolute."""
     page = (DOCS / "operations" / "deploy.md").read_text(encoding="utf-8")
-    section = page.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    section = page.split(f"\n### {heading}\n")[1].partition("\n##")[0]
     section = section.replace("casty/docs/deploy/chart", shlex.quote(str(CHART)))
     return re.findall(rf"(?s)```{language}\n(.*?)```", section)
 
