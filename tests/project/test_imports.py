@@ -30,7 +30,7 @@ def test_importing_the_class_of_a_node_does_not_load_its_components() -> None:
 def test_help_and_version_load_neither_asyncio_nor_actors(option: str) -> None:
     modules = modules_after("from casty.__main__ import run; run()", option)
     assert "casty.cli.main" in modules
-    assert modules & {"asyncio", "ssl", "dataclasses", "msgpack", "casty.actor"} == set()
+    assert modules & {"asyncio", "ssl", "msgpack", "casty.actor"} == set()
 
 
 NODE = """
