@@ -279,7 +279,7 @@ async def test_new_commands_are_introduced_by_rolling_upgrade(
     after: object,
     tmp_path: Path,
 ) -> None:
-    """REQUEST-6, COMMIT-6: The test follows the steps in guides/log.md while all members append commands."""
+    """REQUEST-6, COMMIT-6: The test follows operations/upgrade.md while all members append commands."""
     async with cluster(each=durable(tmp_path)) as nodes, contextlib.AsyncExitStack() as stack:
         for each in nodes:
             with_ledger(each, old)
