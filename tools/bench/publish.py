@@ -18,10 +18,16 @@ from bench.table import format_duration, title_of
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/performance.md"
+TABULATED: Final = ("client", "local", "remote", "log", "tpcc", "sweep", "sizes", "failover", "large")
+"""The groups whose results are stored in `RESULTS`, and shown in `PAGE`."""
+PUBLISHED: Final = (*TABULATED, "overload")
+"""The groups that `--publish` accepts. The manual has only a chart of `overload`."""
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 SWEEP_ROW: Final = re.compile(r"(.+) \((\w+)\), ([\d,]+) items")
 """The title of a row of the sweep: its feature, its interface and its usual size."""
+WORKLOAD: Final = re.compile(r"(.+), (\d+) at a time")
+"""The title of a workload that states its number of concurrent calls."""
 SELF_CHECK: Final = re.compile(r"against reading and indexing|records decoded|without imports")
 """Part of the title of a figure that only checks a benchmark's target. The manual omits these figures."""
 
@@ -77,7 +83,8 @@ def _bar_of(result: Result, name: str) -> Bar:
 
 def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
     """Merge the measured groups into `published.json`, and regenerate the chart and the manual's tables."""
-    sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8")) | measured
+    sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8"))
+    sections |= {group: section for group, section in measured.items() if group in TABULATED}
     (root / PAGE).write_text(with_tables((root / PAGE).read_text(encoding="utf-8"), sections), encoding="utf-8")
     (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     write_chart(sections, root / CHART)
@@ -93,20 +100,23 @@ def with_tables(page: str, sections: Mapping[str, Section]) -> str:
 def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
     kind, *groups = marker.split()
     yield ""
-    table = {"rates": _rates, "figures": _figures, "grid": _grid, "features": _features}[kind]
+    table = {"rates": _rates, "figures": _figures, "features": _features, "machines": _machines}[kind]
     yield from table([sections[each] for each in groups])
     yield ""
 
 
 def _rates(sections: Sequence[Section]) -> Iterator[str]:
     """Yield a table of Casty's results beside those of the other systems, and the notes on how they ran."""
-    yield "| workload | ops/s | median latency | p99 latency | leader CPU per op | other systems (ops/s) |"
+    yield "| workload | callers | ops/s | latency (median, p99) | leader CPU per op | other systems (ops/s) |"
     yield "|---|---|---|---|---|---|"
     for section in sections:
         for title, bars in section["panels"].items():
             ours = bars[CASTY.name]
             others = [f"{name} {rounded(bar['rate'])}" for name, bar in bars.items() if name != CASTY.name]
-            cells = (title, rounded(ours["rate"]), ours["median"], ours["p99"], ours["leader"])
+            found = WORKLOAD.fullmatch(title)
+            workload = found.groups() if found else (title, "")
+            latency = ", ".join(filter(None, (ours["median"], ours["p99"])))
+            cells = (*workload, rounded(ours["rate"]), latency, ours["leader"])
             yield f"| {' | '.join(cells)} | {'<br>'.join(others)} |"
     setup, *peer_notes = dict.fromkeys(note for section in sections for note in section["notes"])
     yield ""
@@ -119,6 +129,17 @@ def _rates(sections: Sequence[Section]) -> Iterator[str]:
         is_same_machine = bool(machine) and setup.endswith(machine)
         if not is_same_machine:
             yield f"- {note}."
+
+
+def _machines(sections: Sequence[Section]) -> Iterator[str]:
+    """Yield one sentence for each machine on which the groups ran."""
+    groups: dict[str, list[str]] = {}
+    for section in sections:
+        for note in section["notes"]:
+            group, _, machine = note.removeprefix("The group ").partition(" ran on ")
+            groups.setdefault(machine, []).append(group)
+    for machine, names in groups.items():
+        yield f"{', '.join(names)} ran on {machine}."
 
 
 def _figures(sections: Sequence[Section]) -> Iterator[str]:
@@ -142,18 +163,8 @@ def _rows_of(sections: Sequence[Section]) -> dict[str, dict[str, str]]:
     return rows
 
 
-def _grid(sections: Sequence[Section]) -> Iterator[str]:
-    """Yield the lines of a table for figures whose titles have the form "row: column"."""
-    rows = _rows_of(sections)
-    columns = dict.fromkeys(column for cells in rows.values() for column in cells)
-    yield f"| workload | {' | '.join(columns)} |"
-    yield "|---" * (1 + len(columns)) + "|"
-    for row, cells in rows.items():
-        yield f"| {row} | {' | '.join(cells.get(column, 'not measured') for column in columns)} |"
-
-
 def _features(sections: Sequence[Section]) -> Iterator[str]:
-    """Yield the sweep as two tables: the features, with a column for each interface, and the commands."""
+    """Yield the sweep as two tables: one of the features, and one of the commands."""
     features: dict[str, dict[str, dict[str, str]]] = {}
     commands: list[str] = []
     for title, cells in _rows_of(sections).items():
@@ -166,17 +177,23 @@ def _features(sections: Sequence[Section]) -> Iterator[str]:
             commands.append(f"| `{feature}` ({size}) | {seconds:.2f} | {_number(cells['growth']):.1f} |")
         else:
             features.setdefault(f"{feature} ({size})", {})[interface] = cells
-    interfaces = dict.fromkeys(interface for row in features.values() for interface in row)
-    yield f"| µs per item (items) | {' | '.join(interfaces)} | largest growth |"
-    yield "|---" * (2 + len(interfaces)) + "|"
+    yield "| µs per item (items) | asyncio | blocking | largest growth |"
+    yield "|---|---|---|---|"
     for feature, row in features.items():
-        costs = (row[each]["per item"].removesuffix(" µs") if each in row else "" for each in interfaces)
+        costs = {interface: cells["per item"].removesuffix(" µs") for interface, cells in row.items()}
+        blocking = costs.pop("blocking", "")
         growth = max(_number(cells["growth"]) for cells in row.values())
-        yield f"| {feature} | {' | '.join(costs)} | {growth:.1f} |"
+        yield f"| {feature} | {_range_of(costs.values())} | {blocking} | {growth:.1f} |"
     yield ""
     yield "| command (items) | seconds per run | growth |"
     yield "|---|---|---|"
     yield from commands
+
+
+def _range_of(figures: Collection[str]) -> str:
+    """Return the lowest and the highest figure, such as "20-1,500", or one figure if they are equal."""
+    ordered = sorted(figures, key=_number)
+    return "-".join(dict.fromkeys(ordered[:1] + ordered[-1:]))
 
 
 def _number(figure: str) -> float:
