@@ -18,9 +18,9 @@ ROWS = 82
 _HEAD = """\
 # Pitfalls
 
-These mistakes are easy to make when you implement Raft. Each is followed by the rules that forbid it.
+These mistakes are easy to make in Raft. Each cites the rules that forbid it.
 `python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml), which also says which property
-each mistake breaks, and names the tests that catch it.
+each mistake breaks, and which tests or structures of the code guard against it.
 """
 
 
@@ -58,7 +58,6 @@ def page(pitfalls: Sequence[Pitfall], protocol: Protocol) -> str:
     for group in dict.fromkeys(pitfall.group for pitfall in pitfalls):
         rows = [pitfall for pitfall in pitfalls if pitfall.group == group]
         parts.append("\n".join([f"## {group}\n", *(_row(pitfall, rules) for pitfall in rows)]) + "\n")
-    parts.append(_summary(pitfalls))
     return "\n".join(parts)
 
 
@@ -101,11 +100,4 @@ def _functions(body: Sequence[ast.stmt]) -> list[str]:
 def _row(pitfall: Pitfall, rules: Mapping[str, str]) -> str:
     links = ", ".join(f"[{rule}]({rules[rule]})" for rule in pitfall.rules)
     citation = f" ({links})" if links else ""
-    prevention = f" *Prevented:* {pitfall.prevented}." if pitfall.prevented else ""
-    return f"- {pitfall.title}{citation}.{prevention}"
-
-
-def _summary(pitfalls: Sequence[Pitfall]) -> str:
-    tested = sum(bool(pitfall.tests) for pitfall in pitfalls)
-    prevented = sum(bool(pitfall.prevented and not pitfall.tests) for pitfall in pitfalls)
-    return f"Of {len(pitfalls)}: {tested} tested, {prevented} prevented by the code's structure.\n"
+    return f"- {pitfall.title}{citation}."

@@ -137,7 +137,8 @@ def _rules(protocol: Protocol, page: str) -> str:
 
 
 def _rule(rule: Rule) -> str:
-    about = f"{rule.level} · {rule.source}" if rule.source else rule.level
+    # The leader's page says once that all of its rules are Casty's own.
+    about = f"{rule.level} · {rule.source}" if rule.source and rule.page != "leader" else rule.level
     why = f"\n\n*Why:* {rule.why}" if rule.why else ""
     clauses = "".join(f"\n{number}. {clause}" for number, clause in enumerate(rule.clauses, 1))
     text = f"{rule.text}\n{clauses}" if clauses else rule.text

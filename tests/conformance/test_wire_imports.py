@@ -92,6 +92,7 @@ def test_rule_gives_its_location_in_the_specification(rule: Rule) -> None:
     prose = (ROOT / page).read_text()
     below = re.search(rf"^### {re.escape(rule.id)}\n\n(.*?)\n\n(.*?)$", prose, re.MULTILINE)
     assert below is not None
-    assert below.groups() == (f"{rule.level} · {rule.source}" if rule.source else rule.level, rule.text)
+    shows_source = rule.source and not page.endswith("leader.md")
+    assert below.groups() == (f"{rule.level} · {rule.source}" if shows_source else rule.level, rule.text)
     clauses = "".join(f"{number}. {clause}\n" for number, clause in enumerate(rule.clauses, 1))
     assert prose[below.end() :].startswith(f"\n\n{clauses}")
