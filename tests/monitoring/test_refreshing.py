@@ -137,6 +137,25 @@ async def test_an_actor_view_is_marked_until_it_is_current_again(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
+async def test_a_view_is_marked_while_requests_hang():
+    async with running_shop() as system:
+        await tell(system, "event/1", Hold("ann"))
+        async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
+            await page.evaluate("location.hash = 'view=actor&name=event/1'")
+            await expect(page.get_by_label("State")).to_contain_text("free99")
+            await expect(page.locator("#node")).to_have_text(system.node_id)
+            await page.evaluate("""() => {
+                const send = fetch;
+                const thawed = new Promise((resolve) => window.thaw = resolve);
+                window.fetch = (path) => thawed.then(() => send(path));
+            }""")
+            await expect(page.locator("#stale")).to_contain_text("This node does not answer.")
+            await page.evaluate("thaw()")
+            await expect(page.locator("#stale")).to_be_hidden()
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
 async def test_the_leaders_overview_says_what_it_lacks():
     async with running_shop() as system:
         port = await system.serve_http(0, browse=True)
