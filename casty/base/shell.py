@@ -21,6 +21,13 @@ def shell_word(text: str) -> str:
     return windows_word(text) if sys.platform == "win32" else posix_word(text)
 
 
+def unquote_word(word: str) -> str:
+    """Remove the quotes that `shell_word` puts around printable text on any system, if `word` has them."""
+    if len(word) < 2 or word[0] != word[-1] or word[0] not in "'\"":
+        return word
+    return word[1:-1].replace("'\"'\"'", "'")
+
+
 def posix_word(text: str) -> str:
     """Quote text as one word of a POSIX shell."""
     if text.isprintable():

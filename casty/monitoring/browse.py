@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 from casty.base.addresses import split_address
+from casty.base.shell import unquote_word
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import escape_name, printable, shown, unescape_name
 from casty.monitoring.alerts import command_line
@@ -201,6 +202,8 @@ class _View:
     def _key_prefix(self, name: str) -> str:
         """Return the key prefix that the filter selects. It holds the start of a key or of a listed address."""
         text = unescape_name(self._query.get("prefix", ""))
+        if unquote_word(text).startswith(f"{name}/"):
+            text = unquote_word(text)  # `casty actors list` quotes addresses on a terminal
         if text == name and self._data.get(store_keys.actor_key(name)) is not None:
             return ""  # the address of the actor whose key is empty
         return text.removeprefix(f"{name}/")

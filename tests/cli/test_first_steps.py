@@ -146,8 +146,9 @@ async def test_listed_addresses_can_be_pasted_into_commands_and_the_filter():
 
         for seats, address in enumerate(listed):
             word = shlex.quote(address)
-            found = await view(port, urlencode({"view": "type", "name": "event", "prefix": address}))
-            assert [text for (text, _), *_ in found["Actors"]["rows"]] == [address]
+            for pasted in (address, word, f'"{address}"'):
+                found = await view(port, urlencode({"view": "type", "name": "event", "prefix": pasted}))
+                assert [text for (text, _), *_ in found["Actors"]["rows"]] == [address]
             prefix = shlex.quote(address.removeprefix("event/"))
             assert await casty(system, f"casty actors list event --prefix {prefix}") == f"{address}\n"
             assert f"free = {100 - seats}\n" in await casty(system, f"casty actors show {word}")
