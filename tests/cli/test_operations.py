@@ -50,7 +50,7 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
             (("backup", "create", str(tmp_path / "pipe")), 64, "expected a new file"),
             (("backup", "create", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
             (("members", "add", "--learner", "n1"), 1, "n1 is a voter"),
-            (("members", "add", "n1", "--cluster", "other"), 69, "belongs to cluster 'other'"),
+            (("members", "add", "n1", "--cluster", "other"), 69, "not 'other'; pass --cluster "),
         ):
             done = await casty(*arguments, *seeds)
             assert (done.status, done.out) == (status, ""), done
