@@ -140,9 +140,9 @@ class _View:
             case {"view": "actors"}:
                 return self._actor_types()
             case {"view": "type", "name": name}:
-                return self._actors(_checked_address(name))
+                return self._actors(_checked_address(unescape_name(name)))
             case {"view": "actor", "name": address}:
-                return self._actor(_checked_address(address))
+                return self._actor(_checked_address(unescape_name(address)))
             case {"view": "jobs"}:
                 return self._job_classes()
             case {"view": "class", "name": name}:
@@ -174,7 +174,7 @@ class _View:
     def _actor_types(self) -> Iterator[Section]:
         rows: Iterator[Row] = (
             [
-                _link(escape_name(name), view="type", name=name),
+                named_link("type", name),
                 f"{inspection.actors(self._data, name).count():,}",
             ]
             for name in inspection.actor_types(self._data)
@@ -189,7 +189,7 @@ class _View:
             keys = IndexKeys(index.actor_type, index.name)
             state: str | Link = index.state
             if index.actor:
-                state = _link(f"stuck at {escape_name(index.actor)}", view="actor", name=index.actor)
+                state = named_link("actor", index.actor)._replace(text=f"stuck at {escape_name(index.actor)}")
             unique = "yes" if index.is_unique else "no"
             yield [str(keys), unique, state, f"{index.percent} %", f"{self._data.count(keys.entries):,}"]
 
@@ -344,6 +344,16 @@ def linked_top_rows(top: Mapping[str, Any]) -> dict[str, list[Row]]:
     return tables
 
 
+def named_link(view: str, name: str) -> Link:
+    """Return a link to the view of an actor or an actor type.
+
+    The page takes its heading from the query, so the name is escaped there too. Otherwise the heading would
+    hide invisible characters, and a copy of it could select another actor in a command.
+    """
+    listed = escape_name(name)
+    return _link(listed, view=view, name=listed)
+
+
 def _checked_address(text: str) -> str:
     if not store_keys.is_address(text):
         raise BadQueryError(f"{shown(text)} is not an actor address; expected TYPE or TYPE/KEY.")
@@ -387,7 +397,7 @@ def _actor_link(address: str) -> Link:
     if address.startswith(QUEUES):
         name = address.removeprefix(QUEUES)
         return _link(name, view="class", name=name)
-    return _link(escape_name(address), view="actor", name=address)
+    return named_link("actor", address)
 
 
 def _job_link(item: Item, job_class: str) -> Link:

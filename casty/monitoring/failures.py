@@ -12,9 +12,9 @@ import re
 from typing import Any, Final, cast, get_args
 from urllib.parse import urlencode
 
-from casty.base.text import escape_name, printable, truncate_utf8
+from casty.base.text import printable, truncate_utf8
 from casty.cluster.parts import Parts
-from casty.monitoring.browse import Link, NotStoredError, Row, Section
+from casty.monitoring.browse import Link, NotStoredError, Row, Section, named_link
 from casty.monitoring.traffic import NUMBER_MAX, ask_monitors, member_ids
 from casty.monitoring.values import time_text
 from casty.network.roles import fields_of
@@ -148,7 +148,7 @@ def _actor_cell(failure: Failure) -> str | Link:
     """Return the table cell that names a failure's actor, which links to its page if it is replicated."""
     address = failure.actor
     if failure.source != "actor" and store_keys.is_address(address):
-        return Link(escape_name(address), urlencode({"view": "actor", "name": address}))
+        return named_link("actor", address)
     if instance := _INSTANCE_ADDRESS.fullmatch(address):
         return printable(instance[1])
     return printable(address)

@@ -197,6 +197,22 @@ async def test_a_truncated_state_names_a_command_that_prints_it_all():
                 assert f"'line {count - 1}'" in await casty(system, command)
 
 
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_heading_of_an_actor_view_is_the_listed_address():
+    # Unescaped, the first heading would look like event/ab, and the second would paste as the first actor.
+    listed = {"event/a\u200bb": r"event/a\u200bb", r"event/a\u200bb": r"event/a\x5cu200bb"}
+    async with running_shop() as system:
+        for number, address in enumerate(listed):
+            await tell(system, address, Hold(f"guest {number}"))
+        async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
+            for number, text in enumerate(listed.values()):
+                await page.evaluate("location.hash = 'view=type&name=event'")
+                await page.get_by_label("Actors").get_by_role("link", name=text, exact=True).click()
+                await expect(page.get_by_label("Table holds")).to_contain_text(f"guest {number}")
+                assert await page.locator("#trail bdi").text_content() == text
+
+
 async def test_a_truncated_table_row_names_the_export():
     async with running_shop() as system:
         await tell(system, "event/1", Hold("a" * 20_000))
