@@ -19,14 +19,14 @@ the earlier steps. Stock, wallets and charges stay consistent even when leaders 
 An order moves through these states, waiting for the jobs in parentheses:
 
 ```text
-paying (Charge) ──▶ booking (Ship) ──▶ shipped ──▶ delivered
-   │                  │       │           │            ▲
-   │                  │       ▼           ▼            │ too late
+paying (Charge) ──> booking (Ship) ──> shipped ──> delivered
+   │                  │       │           │            ^
+   │                  │       v           v            │ too late
    │                  │      recalling (Recall) ───────┘
-   │                  ▼           │
-   ├───────▶ refunding (Refund) ◀─┘
-   ▼                  │
-cancelled ◀───────────┘
+   │                  v           │
+   ├───────> refunding (Refund) <─┘
+   v                  │
+cancelled <───────────┘
 ```
 
 A rejected recall or refund needs human attention. `Order` does not handle `Failed` for those jobs, so they
