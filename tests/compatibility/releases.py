@@ -4,8 +4,12 @@ Files                           Releases    Format
 backup, data.zip, jobs.json     0.3         file format 5; store format 4, without the types of numbers
                                 0.4         file format 6; store format 4
                                 0.5, 1.8    store format 5; 1.8 has the kinds of record that 0.5 lacked
+                                2.0         file format 7; store format 6
 archive.zip                     0.5, 0.6    archive format 1, without and with the records of its owners
-owners.zip                      0.6         an archive that has changed owners
+                                2.0         archive format 2; the second backup is stored in pieces
+owners.zip                      0.6, 2.0    an archive that has changed owners, without and with labels
+crashes.zip                     2.0         a data directory whose crash markers name a message
+met.json                        2.0         the file `met` of a new member
 certificates.zip                0.6         certificates with limited access, and a revocation
 authority.zip                   0.2, 1.0    the directory of a CA, without and with copies of what it has issued
 results.zip, baseline.toml      0.1         a run of the conformance suite, and a baseline for `--expect`
@@ -67,6 +71,16 @@ class Release(NamedTuple):
     def certificates(self) -> Path:
         """The path of a ZIP file with certificates that the release issued."""
         return self.backup.with_suffix(".certificates.zip")
+
+    @property
+    def crashes(self) -> Path:
+        """The path of a ZIP file with a data directory whose process has crashed in a poison message."""
+        return self.backup.with_suffix(".crashes.zip")
+
+    @property
+    def met(self) -> Path:
+        """The path of the file in which a new member listed the members that it had met."""
+        return self.backup.with_suffix(".met.json")
 
     def unpack_directory(self) -> None:
         """Copy the release's data directory to the simulated disk."""

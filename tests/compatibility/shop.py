@@ -21,6 +21,8 @@ from casty.cli.arguments import parse
 BACKUP_TIME = 120.0
 """When the backup was taken, in seconds of virtual time since 1970."""
 
+REJECTED_COMMAND = "reject this"
+
 
 class Size(Enum):
     SMALL = 1
@@ -151,6 +153,8 @@ def setup(system: casty.DistributedActorSystem) -> list[str]:
     commands: list[str] = []
 
     def apply(command: str) -> None:
+        if command == REJECTED_COMMAND:
+            raise casty.ApplicationError("the command is not allowed")
         commands.append(command)
 
     def restore(data: bytes) -> None:

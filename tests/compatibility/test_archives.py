@@ -20,9 +20,11 @@ from casty import DistributedActorSystem, UnusableStorageError
 from casty.archive import chains
 from casty.archive.bucket import Folder
 from casty.archive.records import OwnerRecords
+from casty.base import platform
 from casty.cli.main import main
 from casty.testing import check_backup, run
-from tests.compatibility import catalog, shop
+from tests.archive.faulty_bucket import FaultyBucket
+from tests.compatibility import catalog, ledger, shop
 from tests.compatibility.catalog import Find
 from tests.compatibility.releases import DATA, Release, releases_with, write_directory
 from tests.compatibility.shop import Get
@@ -103,6 +105,7 @@ def owners(release: Release, tmp_path: Path) -> Path:
 
 def setup(system: DistributedActorSystem) -> list[str]:
     catalog.setup(system)
+    ledger.setup(system)
     return shop.setup(system)
 
 
@@ -228,3 +231,58 @@ def test_a_recorded_clock_jump_refuses_the_times_that_it_makes_ambiguous(owners:
     """[ACTOR-128] `check_backup` refuses a time at which, by an old archive's records, the clock ran ahead."""
     with pytest.raises(UnusableStorageError, match="run ahead of the real ones"):
         check_backup(owners, shop.setup, until=datetime.fromtimestamp(520, UTC))
+
+
+since_2_0 = pytest.mark.parametrize(
+    "release", [each for each in ARCHIVING_RELEASES if each >= Release(2, 0)], ids=str
+)
+
+
+def bucket_with(zip_file: Path) -> FaultyBucket:
+    bucket = FaultyBucket()
+    with ZipFile(zip_file) as files:
+        bucket.objects.update({name: files.read(name) for name in files.namelist()})
+    return bucket
+
+
+@since_2_0
+def test_a_backup_in_pieces_needs_its_last_piece(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The states after second 60, which other tests restore, are in this backup's chain."""
+    *earlier, last = sorted(archive.glob("*/backup-*"))
+    assert earlier
+    last.unlink()
+    assert main(["backup", "verify", str(archive)]) == 78
+    assert f"{last.name}: missing" in "".join(capsys.readouterr())
+
+
+@since_2_0
+def test_a_chain_that_has_caught_up_is_restored_although_the_older_one_is_cold(
+    release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-128]"""
+    bucket = bucket_with(release.archive)
+    monkeypatch.setattr(platform.Platform, "open_bucket", staticmethod(lambda url: bucket))
+    older, newer = chains.chains_in(bucket)
+    # Without its own log, only the marker shows that the newer chain has all the older one's entries.
+    for name in bucket.names(newer.name):
+        if name.startswith("log-"):
+            del bucket.objects[f"{newer.name}/{name}"]
+    bucket.cold = {name for name in bucket.objects if name.startswith(older.name)}
+    assert main(["restore", "s3://backups/shop", str(tmp_path / "first"), "--node-id", "n1"]) == 0
+    del bucket.objects[f"{newer.name}/caught-up"]
+    assert main(["restore", "s3://backups/shop", str(tmp_path / "second"), "--node-id", "n1"]) == 78
+
+
+@since_2_0
+def test_the_labels_of_cold_records_say_what_the_records_say(release: Release) -> None:
+    """[ACTOR-126]"""
+    bucket = bucket_with(release.owners)
+    expected = OwnerRecords(bucket).list_archive()
+    bucket.cold = {name for name in bucket.objects if name.startswith(("owner-", "directories-"))}
+    records = OwnerRecords(bucket)
+    assert records.list_archive().timelines == expected.timelines
+
+    first, _, current = expected.timelines
+    assert current.owner is not None
+    copy = current.owner._replace(directory="c0b1")
+    assert records.register_directory(replace(expected, timelines=(first,)), copy) == current.owner.directory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ import pytest
 
 import casty
 from casty import DistributedActorSystem
+from casty.base._protocol import EXT_TABLE
 from casty.cli.admin.restore import log_of_restore
 from casty.cli.main import main
 from casty.cluster.backup_file import open_backup
@@ -29,7 +30,7 @@ from casty.storage.record_codec import FORMAT, unpack_segment_header
 from casty.storage.records import scan_one
 from casty.testing import check_backup
 from casty.wire import store_formats
-from tests.compatibility import catalog
+from tests.compatibility import catalog, ledger
 from tests.compatibility.catalog import (
     LONG_KEY,
     VALUES,
@@ -40,8 +41,19 @@ from tests.compatibility.catalog import (
     SharedBarcodeProduct,
     Till,
 )
-from tests.compatibility.releases import DATA, RELEASES, Release
-from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
+from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
+from tests.compatibility.shop import (
+    BACKUP_TIME,
+    REJECTED_COMMAND,
+    TEA,
+    Charge,
+    Get,
+    Print,
+    Ship,
+    Size,
+    cli,
+    setup,
+)
 from tests.replicated.inside import store_of
 from tests.sharding.inside import host_leases_of, tables_of
 
@@ -50,6 +62,8 @@ def declare(release: Release, system: DistributedActorSystem, product: type[Prod
     """Declare the application that `release` ran, and return the apply callback's state."""
     if release >= Release(0, 5):
         catalog.setup(system, product)
+    if release >= Release(2, 0):
+        ledger.setup(system)
     return setup(system)
 
 
@@ -90,13 +104,14 @@ class Saved(NamedTuple):
 def since(oldest: Release) -> list[Any]:
     """Return the parameters of the `saved` fixture for `oldest` and all later releases.
 
-    `.ci/run` tests the oldest backup, and the newest data directory.
+    `.ci/run` tests the oldest backup, and the data directory from which users upgrade to this release.
     """
     releases = [release for release in RELEASES if release >= oldest]
     first, *others = [Saved(release, form) for release in releases for form in ("backup", "directory")]
     parameters: list[Any] = [first]
+    previous = max(release for release in RELEASES if release < CURRENT)
     for saved in others:
-        is_upgrade = saved == Saved(RELEASES[-1], "directory")
+        is_upgrade = saved == Saved(previous, "directory")
         parameters.append(pytest.param(saved, marks=pytest.mark.extended if is_upgrade else pytest.mark.slow))
     return parameters
 
@@ -448,6 +463,80 @@ async def test_a_collision_with_a_sent_class_does_not_apply_to_states(saved: Sav
         data = store_of(system).data
         assert ["billing:Size", name] in [sorted(group) for group in member_groups(data, name)]
         assert not any("billing:Size" in group for group in actor_groups(data, name))
+
+
+since_2_0 = pytest.mark.parametrize("saved", since(Release(2, 0)), ids=str, indirect=True)
+releases_since_2_0 = pytest.mark.parametrize(
+    "release", [each for each in RELEASES if each >= Release(2, 0)], ids=str
+)
+
+
+@pytest.mark.extended
+@since_2_0
+async def test_tables_of_records_with_every_kind_of_column_can_be_read(saved: Saved) -> None:
+    """[VALUE-14]"""
+    backup = saved.release.backup.read_bytes()
+    assert bytes((EXT_TABLE, 0x92)) in backup
+    async with saved.start() as system:
+        assert repr(await system.ref("ledger/full").ask(Get("columns"))) == repr(ledger.columns())
+
+
+@pytest.mark.extended
+@since_2_0
+async def test_an_object_that_was_stored_twice_is_still_one_object(saved: Saved) -> None:
+    """[VALUE-16]"""
+    async with saved.start() as system:
+        full = system.ref("ledger/full")
+        await full.ask("second")
+        assert await full.ask(Get("same_notes")) == ["first", "second"]
+        assert await full.ask(Get("pair")) == [["first", "second"], ["first", "second"]]
+
+
+@pytest.mark.extended
+@since_2_0
+async def test_an_aborted_job_may_have_acted(saved: Saved) -> None:
+    async with saved.start() as system:
+        await saved.resume(system)
+        aborted = system.ref("ledger/aborted")
+        assert await aborted.ask(Get("failure")) is None
+        await cli(system, "actors", "resume", "ledger")
+        await asyncio.sleep(2)
+        assert await aborted.ask(Get("failure")) == ("the cart is empty", True)
+
+
+async def replay_with(release: Release, apply: Callable[[str], None]) -> None:
+    """Start a node on the release's data directory with another apply callback, and wait until it is ready."""
+    await asyncio.sleep(BACKUP_TIME + 1)
+    release.unpack_directory()
+    system = DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+    system.set_apply_callback(apply)
+    system.set_snapshot_callbacks(lambda: b"", lambda data: None)
+    async with system:
+        await system.wait_ready()
+
+
+@pytest.mark.extended
+@releases_since_2_0
+async def test_a_command_with_the_strict_prefix_is_rejected_only_by_an_application_error(
+    release: Release, virtual_time: None
+) -> None:
+    """[ACTOR-138] Without the prefix, the `KeyError` would count as the rejection that is on record."""
+
+    def apply(command: str) -> None:
+        raise KeyError(command)
+
+    with pytest.raises(casty.StorageError, match=f"KeyError.*{REJECTED_COMMAND}"):
+        await replay_with(release, apply)
+
+
+@pytest.mark.extended
+@releases_since_2_0
+async def test_the_recorded_outcomes_halt_a_callback_that_accepts_a_rejected_command(
+    release: Release, virtual_time: None
+) -> None:
+    """[ACTOR-139]"""
+    with pytest.raises(casty.StorageError, match="was once rejected"):
+        await replay_with(release, lambda command: None)
 
 
 def file_format_of(release: Release) -> int:

@@ -1,8 +1,8 @@
 """Write the fixture of a new format: `python -m tests.compatibility.write KIND`.
 
 The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
-new kind of record, write one here and check it in `test_releases.py`, `test_archives.py` or
-`test_certificates.py`.
+new kind of record, write one here and check it in `test_releases.py`, `test_archives.py`,
+`test_certificates.py` or `test_markers.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import suppress
 import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility import write_since_0_5, write_since_0_6, write_since_1_1
+from tests.compatibility import write_since_0_5, write_since_0_6, write_since_1_1, write_since_2_0
 from tests.compatibility.releases import CURRENT, read_directory, write_zip
 from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli
 
@@ -96,6 +96,8 @@ async def write_cluster() -> None:
     for key in ("kept", "kept", "back"):
         await system.ref(f"feed/{key}").ask("add")
     await write_since_0_5.write_other_products(system)
+    await write_since_2_0.write_rejected_command(cluster)
+    await write_since_2_0.write_ledger(system)
 
     await asyncio.sleep(BACKUP_TIME - 60 - cluster.now.timestamp())
     await write_since_1_1.write_collision_with_sent_class(cluster, system)
@@ -130,6 +132,8 @@ KINDS = {
     "archive": (lambda: run(write_since_0_5.write_archive), [CURRENT.archive]),
     "owners": (lambda: run(write_since_0_6.write_owners), [CURRENT.owners]),
     "certificates": (write_since_0_6.write_certificates, [CURRENT.certificates]),
+    "crashes": (write_since_2_0.write_crashes, [CURRENT.crashes]),
+    "met": (lambda: run(write_since_2_0.write_met), [CURRENT.met]),
 }
 """For each kind of fixture, the function that writes it, and the files that it consists of."""
 

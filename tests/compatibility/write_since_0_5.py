@@ -9,10 +9,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from casty import DistributedActorSystem, JobContext
-from casty.archive import decisions
+from casty.archive import chains, decisions
 from casty.base import platform
 from tests.archive.faulty_bucket import FaultyBucket
-from tests.compatibility import catalog, shop
+from tests.compatibility import catalog, ledger, shop
 from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
 from tests.compatibility.releases import CURRENT, DATA, write_zip
 
@@ -20,11 +20,13 @@ from tests.compatibility.releases import CURRENT, DATA, write_zip
 def setup(system: DistributedActorSystem) -> None:
     shop.setup(system)
     catalog.setup(system)
+    ledger.setup(system)
 
 
 def setup_without_barcode_index(system: DistributedActorSystem) -> None:
     shop.setup(system)
     catalog.setup(system, catalog.SharedBarcodeProduct)
+    ledger.setup(system)
 
 
 async def write_first_product(system: DistributedActorSystem) -> None:
@@ -75,6 +77,7 @@ async def write_archive() -> None:
     with (
         patch.object(platform.Platform, "open_bucket", staticmethod(lambda url: bucket)),
         patch.object(decisions, "CHAIN_MS", 60_000),
+        patch.object(chains, "BACKUP_PIECE_BYTES", 600),  # Only the second backup is larger.
     ):
         async with archiving_node(DATA) as system:
             await system.append_command("first")

@@ -48,7 +48,7 @@ async def write_owners() -> None:
 
         listing = records.list_archive()
         [chain] = listing.chains
-        [storage_id] = bucket.names("directories-0000000000")
+        [storage_id] = [name for name in bucket.names("directories-0000000000") if "." not in name]
         directory_id = bytes(chains.read_object(bucket, f"directories-0000000000/{storage_id}", 4096)).decode()
         timeline = records.take_over(listing.current, OTHER_CLUSTER, RestorePoint(chain.name, Index(3)))
         records.mark_conflict(timeline, OTHER_CLUSTER)

@@ -24,6 +24,9 @@ RESULTS = {
 }
 """The result of each instance that succeeds, by key."""
 
+PAIR = ["left", "right"]
+"""The jobs of the instance `pair`, which has finished them, and waits for an `int`."""
+
 
 @dataclass(frozen=True)
 class Fetch(Job[str]):
@@ -83,6 +86,9 @@ class Errand(Workflow[str | int, object]):
                     result = str(failure.error)
             case "failed":
                 await flow.job("fetch", Fetch("refused"))
+            case "pair":
+                result = await flow.jobs("fetch", [Fetch(label) for label in PAIR])
+                await flow.receive("number", int)
             case "cancelable":
                 result = await wait_to_be_canceled(flow)
             case _:
