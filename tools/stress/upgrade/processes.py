@@ -27,7 +27,7 @@ WAIT_SECONDS: Final = 90.0
 
 POLL_SECONDS: Final = 0.2
 
-STORE_FORMAT: Final = 5
+STORE_FORMAT: Final = 6
 """The store format that both versions use. A later one would rule out the rollback."""
 
 ROOMS: Final = 12
