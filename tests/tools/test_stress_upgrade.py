@@ -54,8 +54,7 @@ def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> N
 @pytest.mark.parametrize(
     ("version", "checkout", "reason"),
     [
-        (Version(0, 6, 9), Version(1, 0, 0), "from 1.0.0 on"),
-        (Version(1, 0, 0, is_release=False, suffix="rc1"), Version(1, 0, 0), "from 1.0.0 on"),
+        (Version(1, 8, 0), Version(2, 0, 0, is_release=False, suffix=".dev0"), "adjacent minor version"),
         (Version(1, 0, 9), Version(1, 2, 0), "adjacent minor version"),
         (Version(1, 2, 0), Version(1, 0, 0), "adjacent minor version"),
         (Version(1, 0, 0), Version(2, 0, 0), "adjacent minor version"),
@@ -70,9 +69,9 @@ def test_other_versions_are_refused(version: Version, checkout: Version, reason:
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["HEAD^"], "HEAD^ is Casty 0.6.0, but rolling upgrades are supported only from 1.0.0 on"),
+        (["HEAD^"], "HEAD^ is Casty 1.8.0, but only the same or an adjacent minor version"),
         (["missing"], "missing is not a commit"),
-        ([], "no release in the history can share a cluster with 1.0.1.dev0"),
+        ([], "no release in the history can share a cluster with 2.0.0.dev0"),
     ],
 )
 def test_the_command_explains_a_refusal(
@@ -82,8 +81,8 @@ def test_the_command_explains_a_refusal(
     arguments: list[str],
     reason: str,
 ) -> None:
-    commit(repository, "0.6.0")
-    commit(repository, "1.0.1.dev0")
+    commit(repository, "1.8.0")
+    commit(repository, "2.0.0.dev0")
     monkeypatch.setattr(upgrade, "CHECKOUT", repository)
     with pytest.raises(SystemExit, match="2"):
         cli.parse(["upgrade", *arguments])

@@ -101,7 +101,7 @@ class Cluster(Processes):
     async def switch(self, name: str, version: str, *, kill: bool = False) -> None:
         """Restart a member on another version, with a snapshot and later log entries in its data directory.
 
-        If the leader supports forwarding, those entries include forwarded commands, which the member replays.
+        Those entries include forwarded commands, which the member replays.
         """
         signature = self._signature(name)
         await self._call(name, "snapshot")
@@ -130,7 +130,7 @@ class Cluster(Processes):
 
     def audit_forwarding(self) -> str:
         """After `finish`, check that a rollback replayed forwarded commands, and describe all such calls."""
-        if self._outcomes and not self._replayed["old"]:
+        if not self._replayed["old"]:
             raise CheckError("no forwarded command committed just before a rollback, so none was replayed")
         counts = Counter(self._outcomes.values())
         return (

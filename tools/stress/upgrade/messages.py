@@ -143,7 +143,7 @@ def list_missing_deliveries(folder: Path, nodes: Sequence[str], since: float) ->
 def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
     """Check the recorded messages after all nodes have exited, and return a summary.
 
-    The old version may lose messages, so losses count only from the Unix time `upgraded_at` on.
+    The drill kills a node before the Unix time `upgraded_at`, so losses count only from then on.
 
     Raises:
         CheckError: A message was duplicated or lost without a warning (ACTOR-3), or a stopping node sent no

@@ -1,7 +1,6 @@
 """The program of every member, host, client and embedded node in the upgrade test.
 
-It runs on both versions of Casty, so it and its imports may use only the public API that they share. The
-exception is `Member.forward`, which the drill calls only on a version that has it.
+It runs on both versions of Casty, so it and its imports may use only the names that they share.
 
 Each line of standard input is a JSON list of a method name and its arguments, and is answered with the result.
 The process shuts down gracefully when its input is closed, and exits at once after an unexpected error.

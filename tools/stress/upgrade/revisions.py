@@ -33,9 +33,6 @@ class Version:
         return f"{self.major}.{self.minor}.{self.patch}{self.suffix}"
 
 
-FIRST_COVERED: Final = Version(1, 0, 0)
-
-
 @dataclass(frozen=True)
 class Revision:
     """A commit and the version of Casty in it."""
@@ -46,8 +43,6 @@ class Revision:
 
 def refusal(version: Version, checkout: Version) -> str | None:
     """Return why the policy does not let two versions share a cluster, or None if it does."""
-    if min(version, checkout) < FIRST_COVERED:
-        return f"rolling upgrades are supported only from {FIRST_COVERED} on"
     if not _is_same_or_adjacent(version, checkout):
         return f"only the same or an adjacent minor version can share a cluster with the checkout's {checkout}"
     return None
@@ -70,7 +65,7 @@ def resolve(repository: Path, name: str) -> Revision:
     commit = output.decode().strip()
     version = _version_at(repository, commit)
     if version is None:
-        raise RevisionError(f"{name} has no version in {VERSION_FILE}; choose {FIRST_COVERED} or later")
+        raise RevisionError(f"{name} has no version in {VERSION_FILE}; choose a later revision")
     reason = refusal(version, version_in(repository))
     if reason is not None:
         raise RevisionError(f"{name} is Casty {version}, but {reason}")

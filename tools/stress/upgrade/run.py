@@ -1,8 +1,8 @@
 """Upgrade a cluster from a git revision to the checkout, roll it back, and upgrade it for good.
 
-The compatibility policy must cover the revision: 1.0.0 or later, with the same minor version as the checkout
-or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The checkout
-includes uncommitted changes.
+The compatibility policy must cover the revision: it has the checkout's major version, and the same minor
+version or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The
+checkout includes uncommitted changes.
 
 Clients and job workers of both versions run throughout. Each transfer has an idempotency key and is a
 transaction between two actors that writes to a table, sends a message, starts a timer and enqueues a job.
