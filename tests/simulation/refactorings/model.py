@@ -125,7 +125,9 @@ class Reading:
         if not isinstance(part.default, Default):
             return part.default
         if number in self.reader.remedied:
-            self.is_promised &= self.kind != "reply"  # pydantic validates replies
+            # pydantic validates replies and messages, and `FILLED` need not have the field's type.
+            owners = (each.kind for each in self.reader.classes.values() if number in each.parts)
+            self.is_promised &= self.kind == "stored" or (self.kind != "reply" and "BaseModel" not in owners)
             return FILLED
         return ANY if part.default is Default.VARIES and self.kind != "stored" else self._unreadable()
 
