@@ -15,6 +15,7 @@ from casty import Actor, Context
 from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.replicated.execution.time_limit import TimeLimit
+from casty.replicated.leases.actor import LeaseActor
 from tests.cluster.harness import cluster, until, within
 from tests.support import ROOT
 
@@ -93,3 +94,22 @@ async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCa
     assert "by the apply callback (" in second
     assert "semaphore" not in second
     assert {r.levelno for r in caplog.records if "event loop" in r.getMessage()} == {logging.WARNING}
+
+
+@pytest.mark.extended
+async def test_a_stall_in_a_built_in_actor_does_not_blame_the_application(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receive = LeaseActor.receive
+
+    async def receive_slowly(self, msg, ctx):
+        if not blocks(caplog, "$"):
+            time.sleep(0.5)  # noqa: ASYNC251 - this stands for a stalled machine
+        await receive(self, msg, ctx)
+
+    monkeypatch.setattr(LeaseActor, "receive", receive_slowly)
+    async with cluster(1, heartbeat_interval=0.1, election_timeout=0.3) as (alone,), alone.lease("report"):
+        await until(lambda: blocks(caplog, "$"))
+    warning = blocks(caplog, "$")[0]
+    assert "by built-in actor $" in warning
+    assert "check whether the machine is overloaded" in warning
