@@ -214,7 +214,7 @@ class ClientWrites:
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
         if frame.is_late(request, self._node.loop.time()) and self._may_shed(caller, address, key):
-            status, data = self._shed()
+            status, data = self._shed(frame)
         else:
             status, data = self._transact(caller, address, message, context, key)
             if status == FAILED:
@@ -234,15 +234,19 @@ class ClientWrites:
             return False  # the choice between two refusals would reveal whether the key is recorded
         return key is None or not is_recorded(self._pipeline.pending, address, key)
 
-    def _shed(self) -> Response:
+    def _shed(self, frame: QueuedFrame) -> Response:
         """Reject a message that has been queued for too long.
 
         The rejection consumes the message's sequence number, so no duplicate can run later.
         """
         response = self._fail(SHED)
         self._node.refused["shed"] += 1
+        waited = self._node.loop.time() - frame.queued_at
         self._log.warning(
-            "the leader is overloaded, and rejects messages that it cannot start in time", key=("shed",)
+            f"the leader rejected a message that had waited for {waited:.2f} s, because its timeout left no "
+            "time to run it; this can follow an outage, but if it continues, the leader is overloaded: "
+            "find the busiest actors with `casty actors top`",
+            key=("shed",),
         )
         return response
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
@@ -51,6 +52,15 @@ async def test_late_calls_are_shed_and_counted(
     assert await client.ref("it").ask(COUNT) == (answered if kind == "message" else 0)
     leader = cluster.systems[await cluster.leader()]
     assert node_of(leader).refused["shed"] == BURST - answered
+
+
+@pytest.mark.extended
+async def test_the_warning_says_how_long_a_shed_message_has_waited(
+    client: Client, work: Script, caplog: pytest.LogCaptureFixture
+) -> None:
+    await burst(client, do(work), 1)
+    [waited] = re.findall(r"rejected a message that had waited for ([\d.]+) s", caplog.text)
+    assert 0.7 <= float(waited) < 1
 
 
 @pytest.mark.extended
