@@ -42,6 +42,7 @@ async def read_error(directory: Path) -> str:
         return status_of(system).error or ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("frozen", ["/", chains.BACKUP, chains.START_MARKER, chains.SEGMENT_PREFIX])
 async def test_restarted_node_replaces_a_cold_chain(bucket: FaultyBucket, tmp_path: Path, frozen: str) -> None:
     """[ACTOR-125] [ACTOR-128] The new chain is restorable at once, whichever objects the rule has moved."""
@@ -54,6 +55,7 @@ async def test_restarted_node_replaces_a_cold_chain(bucket: FaultyBucket, tmp_pa
     assert main(["backup", "list", URL]) == 0
 
 
+@pytest.mark.extended
 async def test_running_leader_replaces_a_chain_that_has_become_cold(
     cluster: Cluster, bucket: FaultyBucket
 ) -> None:
@@ -67,6 +69,7 @@ async def test_running_leader_replaces_a_chain_that_has_become_cold(
     assert (await leader_status(cluster)).error is None
 
 
+@pytest.mark.extended
 async def test_cold_chain_blocks_a_restore_until_its_successor_has_caught_up(
     bucket: FaultyBucket, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -79,6 +82,7 @@ async def test_cold_chain_blocks_a_restore_until_its_successor_has_caught_up(
     assert "cannot tell where the archive ends" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("labeled_by", ["the take-over", "a member"])
 async def test_cold_records_still_say_who_owns_the_archive(
     bucket: FaultyBucket, tmp_path: Path, labeled_by: str
@@ -96,6 +100,7 @@ async def test_cold_records_still_say_who_owns_the_archive(
     assert await add_note(tmp_path / "newest") == 4
 
 
+@pytest.mark.extended
 async def test_cold_owner_without_a_label_stops_neither_archiving_nor_a_restore_of_a_named_chain(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:
@@ -111,6 +116,7 @@ async def test_cold_owner_without_a_label_stops_neither_archiving_nor_a_restore_
     assert await add_note(tmp_path / "newest", archive=None) == 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_label", [True, False])
 async def test_copied_directory_is_recognized_although_its_record_is_cold(
     bucket: FaultyBucket, tmp_path: Path, has_label: bool

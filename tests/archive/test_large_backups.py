@@ -97,6 +97,7 @@ def test_damaged_snapshot_is_streamed_but_never_completes_its_chain(
     assert bool(bucket.objects) != may_delete
 
 
+@pytest.mark.extended
 async def test_pieces_that_an_outage_leaves_behind_expire(cluster: Cluster, bucket: FaultyBucket) -> None:
     """[ACTOR-127] They are gone a day later, although no request to delete them got through at the time."""
 

@@ -212,6 +212,7 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
     assert listing.chains_of(listing.current) == complete_chains(bucket)[-1:]
 
 
+@pytest.mark.extended
 async def test_archive_with_forks_is_extended_only_after_a_take_over(cluster, bucket):
     """[ACTOR-126] The leader does not guess which of several histories with its cluster id is its own."""
     system = await cluster.start(1, setup_notes, archive=URL)

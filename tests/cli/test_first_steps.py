@@ -38,6 +38,7 @@ async def with_closed_pipe(*arguments):
         return await asyncio.to_thread(main, arguments), errors.getvalue()
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 @pytest.mark.skipif(sys.platform == "win32", reason="only a real standard output reports a broken pipe")
 async def test_commands_finish_quietly_when_their_reader_has_gone(tmp_path):
@@ -87,6 +88,7 @@ async def test_a_wrong_cluster_name_gets_one_sentence():
         assert done == (69, "", f"casty status: {problem}; pass --cluster shop, or correct the seeds\n")
 
 
+@pytest.mark.extended
 async def test_the_log_and_the_status_advise_the_same_command_for_a_lost_disk(tmp_path, caplog):
     async with cluster(each=durable(tmp_path)) as (n1, n2, n3):
         await n3.shutdown()
@@ -129,6 +131,7 @@ class Terminal(io.StringIO):
         return True
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_listed_addresses_can_be_pasted_into_commands_and_the_filter():
     async with running_shop() as system:
@@ -156,6 +159,7 @@ async def test_listed_addresses_can_be_pasted_into_commands_and_the_filter():
             assert "1 actor deleted" in await casty(system, f"casty actors delete {word} --yes")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["a\u200db", r"a\u200db"])
 async def test_a_listed_actor_type_can_be_pasted_into_commands(name):
     async with running_shop() as system:

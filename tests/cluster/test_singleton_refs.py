@@ -64,6 +64,7 @@ class Application:
         return next(name for name in self.refs if name != ref.node_id)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["stop", "kill", "pause"])
 async def test_refs_from_every_source_are_equal_and_follow_the_singleton(fault):
     """[ACTOR-54], VALUE-5"""
@@ -91,6 +92,7 @@ async def test_refs_from_every_source_are_equal_and_follow_the_singleton(fault):
     assert {ref.node_id for ref in refs} == {second}
 
 
+@pytest.mark.extended
 async def test_a_client_passes_a_ref_on_without_pinning_it():
     """[ACTOR-54]"""
     app = Application()
@@ -106,6 +108,7 @@ async def test_a_client_passes_a_ref_on_without_pinning_it():
     assert await stored.ask("ref") == ref == passed
 
 
+@pytest.mark.extended
 async def test_a_stored_ref_that_names_a_node_still_reaches_that_node():
     """[ACTOR-54] Casty 1 stored refs to singletons in this form."""
     app = Application()
@@ -130,6 +133,7 @@ class SlowRecorder(Recorder):
         await asyncio.sleep(0.3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "actor"), [(3, Recorder), (3, SlowRecorder), (1, Recorder)])
 async def test_graceful_restarts_under_steady_traffic_lose_and_reorder_nothing(size, actor):
     """[ACTOR-54] A non-member node and a member send all the time, while the holder restarts four times."""
@@ -171,6 +175,7 @@ async def test_graceful_restarts_under_steady_traffic_lose_and_reorder_nothing(s
     assert app.letters == []
 
 
+@pytest.mark.extended
 async def test_a_waiting_send_is_copied_and_checked_at_once():
     """[ACTOR-54]"""
     app = Application()
@@ -186,6 +191,7 @@ async def test_a_waiting_send_is_copied_and_checked_at_once():
     assert app.handled == [[1]]
 
 
+@pytest.mark.extended
 async def test_a_sender_blocks_once_many_sends_wait_and_keeps_its_order():
     """[ACTOR-54]"""
     app = Application()
@@ -207,6 +213,7 @@ async def test_a_sender_blocks_once_many_sends_wait_and_keeps_its_order():
     assert app.handled == list(range(2 * WAITING_MAX))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["time", "shutdown"])
 async def test_a_send_that_finds_no_instance_becomes_a_dead_letter(ending):
     """[ACTOR-54]"""
@@ -222,6 +229,7 @@ async def test_a_send_that_finds_no_instance_becomes_a_dead_letter(ending):
     assert [(letter.message, letter.address) for letter in app.letters] == [("late", "recorder")]
 
 
+@pytest.mark.extended
 async def test_a_member_leaves_a_frozen_holder_as_soon_as_its_lease_has_expired():
     """[ACTOR-54] The connection to a frozen node lasts longer than a short lease."""
     app = Application(duration=0.5)
@@ -234,6 +242,7 @@ async def test_a_member_leaves_a_frozen_holder_as_soon_as_its_lease_has_expired(
     assert await app.cluster.run_on(member, lambda system: app.refs[member].ask("node", timeout=1)) != holder
 
 
+@pytest.mark.extended
 async def test_a_ref_does_not_reach_an_ordinary_actor_of_the_same_name():
     """[ACTOR-54]"""
     app = Application()
@@ -249,6 +258,7 @@ async def test_a_ref_does_not_reach_an_ordinary_actor_of_the_same_name():
     assert (intercepted, app.handled) == ([], [1])
 
 
+@pytest.mark.extended
 async def test_a_stopping_instance_does_not_feed_its_successor():
     """[ACTOR-54] The successor starts its own loop of messages, and would otherwise run two."""
 
@@ -265,6 +275,7 @@ async def test_a_stopping_instance_does_not_feed_its_successor():
     assert [letter.message for letter in app.letters] == ["next turn"]
 
 
+@pytest.mark.extended
 async def test_the_holder_can_stop_the_singleton_through_its_ref():
     """[ACTOR-54]"""
     app = Application()

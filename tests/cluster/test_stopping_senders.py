@@ -10,6 +10,7 @@ from casty import Actor, ActorRef, Context, DistributedActorSystem
 from casty.testing import Cluster
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["distributed", "singleton"])
 async def test_sender_that_shuts_down_waits_for_a_graceful_move(cluster: Cluster, kind: str) -> None:
     """[ACTOR-54] [ACTOR-111]"""
@@ -52,6 +53,7 @@ async def test_sender_that_shuts_down_waits_for_a_graceful_move(cluster: Cluster
     assert [number for _, number in handled] == [0, 1]
 
 
+@pytest.mark.extended
 async def test_cluster_that_stops_at_once_does_not_wait_for_a_singleton(cluster: Cluster) -> None:
     """[ACTOR-54] A non-member that stays cannot run the next instance."""
 

@@ -67,6 +67,7 @@ def test_a_change_of_type_that_the_data_shows_needs_migrate(monkeypatch, release
         check_backup(release.backup, setup)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["backup", "directory"])
 async def test_a_number_keeps_its_value_after_the_store_format_changes(virtual_time, monkeypatch, form):
     """[ACTOR-95]"""
@@ -101,6 +102,7 @@ class Total(casty.ReplicatedActor[int]):
         self.total += msg
 
 
+@pytest.mark.extended
 def test_a_number_stored_after_the_upgrade_needs_migrate(tmp_path):
     """[ACTOR-95] Cents must not turn into euros just because the cluster once ran 0.3."""
 

@@ -76,6 +76,7 @@ def test_columns_may_be_nested_as_deeply_as_any_value():
     assert problem.rule == "PAYLOAD-6"
 
 
+@pytest.mark.extended
 def test_a_damaged_table_is_decoded_or_refused():
     """Whichever bytes change, the codec reports a problem instead of raising an exception."""
     rng = random.Random(0)

@@ -105,6 +105,7 @@ async def halt(system: DistributedActorSystem, text: str) -> None:
         await system.append_command(text)
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_the_exception_that_halted_a_member_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
     async with member(tmp_path, User) as system:

@@ -46,6 +46,7 @@ def test_every_mutant_of_the_tutorial_applies_and_changes_the_code(tmp_path: Pat
         apply_each_edit(mutant, Library(tmp_path))
 
 
+@pytest.mark.extended
 def test_every_mutant_of_the_javascript_node_applies_and_changes_the_code(tmp_path: Path) -> None:
     for mutant in load(JAVASCRIPT):
         javascript.write_node(tmp_path, mutant)

@@ -50,6 +50,7 @@ async def test_a_client_on_an_unknown_host_is_refused_with_the_fix_at_both_ends(
     assert "anyone who can reach it" not in caplog.text
 
 
+@pytest.mark.extended
 async def test_insecure_accepts_any_host_and_warns(caplog):
     """HELLO-19."""
     await beside_first_node(PUBLIC, call, insecure=True)
@@ -88,6 +89,7 @@ async def test_a_founder_waits_for_a_silent_seed_and_says_so():
             await until(lambda: n1.members)
 
 
+@pytest.mark.extended
 async def test_a_wiped_member_refuses_the_cluster_that_dials_it_and_remembers_that(tmp_path, caplog):
     """HELLO-20, FORM-16: It forms no cluster after its restart, until the old member returns empty."""
     ports = {"n1": free_port(), "n2": free_port()}
@@ -115,6 +117,7 @@ async def test_a_wiped_member_refuses_the_cluster_that_dials_it_and_remembers_th
             await n1.wait_ready(BOUND)
 
 
+@pytest.mark.extended
 async def test_a_non_member_of_a_stopped_cluster_does_not_prevent_formation():
     """FORM-16."""
     port = free_port()
@@ -154,6 +157,7 @@ def test_a_seed_on_loopback_at_the_own_port_is_the_node_itself():
     assert not is_own_seed(seed, [], Address(HOME, 8001))
 
 
+@pytest.mark.extended
 async def test_late_nodes_form_no_second_cluster_while_one_in_memory_is_cut_off():
     """FORM-16."""
 

@@ -20,6 +20,7 @@ def modules_after(code: str, *arguments: str) -> set[str]:
     return set(output.splitlines()[-1].split())
 
 
+@pytest.mark.extended
 def test_importing_the_class_of_a_node_does_not_load_its_components() -> None:
     modules = modules_after("from casty import DistributedActorSystem")
     assert "casty.cluster.system" in modules
@@ -55,6 +56,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.extended
 def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> None:
     """A later import could fail for lack of file descriptors, or load the files of another version."""
     modules = modules_after(NODE, str(tmp_path))
@@ -62,12 +64,14 @@ def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> 
     assert modules & set(OPTIONAL) == set()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("module", ["restore", "export"])
 def test_a_command_that_needs_no_cluster_loads_no_server(module: str) -> None:
     modules = modules_after(f"import casty.cli.admin.{module}")
     assert modules & {"casty.raft_host.host", "casty.replicated.server", "rich"} == set()
 
 
+@pytest.mark.extended
 def test_a_command_that_calls_a_cluster_loads_no_archive() -> None:
     modules = modules_after("import casty.cli.admin.run")
     assert modules & {"casty.archive.restore", "casty.archive.archiver", "casty.conversion"} == set()

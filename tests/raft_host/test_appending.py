@@ -172,6 +172,7 @@ async def test_commands_may_be_dataclasses_named_in_the_callbacks_annotation() -
         assert seen[nodes.index(leader)][0] is not mine
 
 
+@pytest.mark.extended
 async def test_a_command_that_a_node_cannot_read_halts_its_callback() -> None:
     """COMMIT-3: A node halts at a command that it cannot decode, instead of applying later ones without it."""
     async with cluster() as nodes:

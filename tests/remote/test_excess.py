@@ -161,6 +161,7 @@ async def test_a_limited_peer_is_charged_for_what_its_messages_decode_to() -> No
         pause.go.set()
 
 
+@pytest.mark.extended
 async def test_all_peers_share_a_total_and_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-5]"""
     monkeypatch.setattr(excess, "TOTAL_BYTES_MAX", 2 * len(PADDING))
@@ -215,6 +216,7 @@ async def test_a_sender_whose_shutdown_times_out_reports_its_messages(caplog: py
     assert [line for line in logged(caplog) if "closed before that node confirmed the last" in line]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flooder", ["leader", "follower"])
 async def test_the_cluster_commits_while_one_member_floods_the_other(flooder: str) -> None:
     """[ACTOR-5] MSG-6: Every commit needs both members, whose Raft frames have their own connections."""

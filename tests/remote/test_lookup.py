@@ -45,6 +45,7 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
         assert not messaging_of(b).lookups.open
 
 
+@pytest.mark.extended
 async def test_lookup_names_the_nodes_that_have_not_answered(virtual_time: None) -> None:
     """[ACTOR-32] A node that pauses may have the actor, so the error must not claim that there is none."""
     nodes = Cluster()

@@ -116,6 +116,7 @@ async def test_messages_asks_and_their_context_are_plain(count):
         assert await asking == "paid"
 
 
+@pytest.mark.extended
 async def test_a_plain_form_that_is_too_large_is_an_error():
     async with shop_and_peer() as (peer, till):
         with pytest.raises(MessageTooLargeError, match="does not read tables"):

@@ -236,6 +236,7 @@ async def test_a_remote_watch_begins_before_the_next_ask() -> None:
         assert (await probe.expect_terminated(there)).reason == "failed"
 
 
+@pytest.mark.extended
 async def test_ending_many_watches_of_one_actor_takes_linear_work(system: ActorSystem) -> None:
     async def work_at(count: int) -> int:
         fragile = await system.spawn(Fragile)
@@ -253,6 +254,7 @@ async def test_ending_many_watches_of_one_actor_takes_linear_work(system: ActorS
     await assert_linear(work_at, 100)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("reason", ["unknown", "unreachable"])
 async def test_many_watches_of_a_missing_remote_actor_take_linear_work(reason: str) -> None:

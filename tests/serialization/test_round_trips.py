@@ -21,6 +21,7 @@ def one_by_one(codec, value):
     return codec.encode_sharing(value, {})  # this writes no tables
 
 
+@pytest.mark.extended
 @seeds(2)
 @pytest.mark.parametrize("mode", CodecMode)
 def test_every_form_of_a_value_decodes_to_that_value(mode, seed):
@@ -40,6 +41,7 @@ def test_every_form_of_a_value_decodes_to_that_value(mode, seed):
         assert exactly(value) == expected
 
 
+@pytest.mark.extended
 @seeds(1)
 @pytest.mark.parametrize("mode", CodecMode)
 def test_tables_round_trip_at_any_depth(mode, seed):
@@ -60,6 +62,7 @@ def test_tables_round_trip_at_any_depth(mode, seed):
                 assert exactly(codec.decode(data)) == exactly(codec.decode(expand(data))) == exactly(value)
 
 
+@pytest.mark.extended
 @seeds(2)
 def test_shared_objects_stay_shared(seed):
     random = Random(seed)
@@ -97,6 +100,7 @@ def test_default_that_is_short_only_as_a_table_can_be_expanded():
         assert expand(codec.encode(value)) == one_by_one(codec, value)
 
 
+@pytest.mark.extended
 def test_corpus_of_the_fuzzer_has_every_kind_of_column_and_passes(monkeypatch):
     kinds = set()
     rows = tables._Reader.rows

@@ -340,6 +340,7 @@ def test_no_member_restarts_during_the_check(monkeypatch: pytest.MonkeyPatch) ->
     run_with_faults(setup, idle, check, seeds=[0], size=1, seconds=4)
 
 
+@pytest.mark.extended
 def test_faults_do_not_excuse_a_misspelled_actor_type() -> None:
     async def misspell(system: DistributedActorSystem, random: Random) -> None:
         await system.ref("acount/a").ask(1)

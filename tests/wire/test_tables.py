@@ -11,6 +11,8 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
+import pytest
+
 from casty.base import _protocol as p
 from casty.serialization.expansion import expand, plain_form
 from casty.serialization.registry import TypeRegistry
@@ -76,6 +78,7 @@ def test_the_plain_form_of_a_vector_is_the_one_that_it_gives(vector):
     assert plain_form(frame_of(wire_of(vector)).payload).hex() == vector["plain"]
 
 
+@pytest.mark.extended
 def test_the_suite_reads_the_tables_of_the_library_as_the_library_does():
     """[VALUE-14] In particular, the library writes enough padding."""
     registry = TypeRegistry()

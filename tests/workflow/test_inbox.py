@@ -12,6 +12,8 @@ from casty.workflow import Flow, Workflow
 from tests.support.growth import assert_linear, work_of
 from tests.workflow.application import HOUR, Application, Work
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("step", ["receive", "cancelable job"])
 async def test_waiting_messages_do_not_make_the_next_one_cost_more(app: Application, step: str) -> None:

@@ -72,6 +72,7 @@ async def until(condition):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "name", "expected"),
     [
@@ -97,6 +98,7 @@ async def test_the_command_in_a_nodes_refusal_converts_the_log(number, name, exp
         assert log == expected
 
 
+@pytest.mark.extended
 async def test_the_actors_of_0_2_keep_their_state_timers_and_messages(tmp_path):
     assert convert(unpack(4, tmp_path) / "data", tmp_path / "new") == 0
 
@@ -138,6 +140,7 @@ async def test_restore_converts_a_backup(number, tmp_path, capsys):
         assert await system.ref("total").ask("show") == b"7"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "commands", "counters"),
     [("recover", [["a", 1], ["b", 2], ["c", 3]], [[1, 2, 3, 4], [5]]), ("restore", [["a", 1]], [[1, 2], []])],
@@ -164,6 +167,7 @@ async def test_logged_messages_are_refused_with_commands_that_work(
         assert [await system.ref(f"counter/{key}").ask(0) for key in ("ann", LONG_KEY)] == counters
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [3, 4])
 async def test_an_attribute_keeps_a_value_of_another_type_than_its_initial_one(number, tmp_path):
     assert convert(unpack(number, tmp_path) / "without_messages", tmp_path / "new") == 0
@@ -223,6 +227,7 @@ def test_wrong_directories_are_refused(tmp_path):
     assert files_of(tmp_path / "new") == before
 
 
+@pytest.mark.extended
 def test_a_node_does_not_import_the_converter():
     code = "import sys, casty.cli.main, casty.cli.node.run; sys.exit('casty.conversion' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -255,6 +255,7 @@ def test_a_default_that_violated_its_annotation_stays_readable_after_it_is_corre
     assert codec_of(holder(str, "")).decode_checked(codec_of(old).encode(old())).value is None
 
 
+@pytest.mark.extended
 async def test_a_replay_halts_at_a_command_that_its_class_no_longer_fits(tmp_path):
     """[VALUE-12] The callback never sees the string as a tuple, and the old class heals the member."""
     old, new = holder(str), holder(tuple[str, ...])

@@ -191,6 +191,7 @@ async def test_an_embedded_node_restores_classes_that_no_command_mentions(tmp_pa
         assert (stock, applied) == ({17: Item(17)}, [17])
 
 
+@pytest.mark.extended
 def test_many_threads_may_encode_and_decode_at_once():
     system = knowing()
     states = [[Item(number, parts=[Item(size)]) for number in range(size)] * 2 for size in range(200, 216)]

@@ -48,6 +48,7 @@ async def test_a_frozen_object_that_compares_by_identity_stays_one_object(cluste
     assert [await account.ask("look") for _ in range(2)] == [True, True]
 
 
+@pytest.mark.extended
 async def test_context_with_a_field_that_the_member_lacks_is_refused(cluster):
     """[ACTOR-48] The actor would otherwise act as if `read_only` were false."""
     old = make_dataclass("Caller", ["user"])

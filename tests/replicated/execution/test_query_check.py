@@ -114,6 +114,7 @@ READS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["self.value", "self.rows[1]"])
 async def test_a_query_fails_only_if_it_changes_a_value(actor: Any, place: str) -> None:
     """[ACTOR-44], REPLICA-11"""
@@ -149,6 +150,7 @@ async def test_a_nested_query_that_changes_its_actor_fails_in_the_caller(actor: 
             await actor.ask(outer(lambda self, ctx: ctx.ref("it/2").ask(read(run("self.value = 1")))))
 
 
+@pytest.mark.extended
 async def test_a_query_in_a_timer_leaves_a_dead_letter_only_if_it_changes_the_state(world: World) -> None:
     """[ACTOR-44]"""
     await world.start()
@@ -175,6 +177,7 @@ class Migrating(Scripted):
         return len(self.notes)
 
 
+@pytest.mark.extended
 async def test_a_migration_or_a_cached_property_is_not_the_querys_change(world: World) -> None:
     """[ACTOR-44]"""
     await world.start()

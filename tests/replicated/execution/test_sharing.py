@@ -12,6 +12,8 @@ from casty import ActorFailedError, ApplicationError, Table
 from tests.replicated.inside import stored
 from tests.replicated.scripts import Scripted, do, read
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass
 class Cart:

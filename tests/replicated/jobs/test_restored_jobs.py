@@ -156,6 +156,7 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
     assert sorted(causes) == ["job", "open", "sent message", "timer"]
 
 
+@pytest.mark.extended
 async def test_a_restored_cluster_runs_no_singleton_until_it_is_resumed(virtual_time, caplog):
     """[ACTOR-53], [ACTOR-90]: An operator's pause, in contrast, does not hold a singleton back."""
     async with running() as system:

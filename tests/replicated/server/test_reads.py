@@ -65,6 +65,7 @@ async def test_a_restarted_sole_voter_replays_its_log_before_it_answers(cluster:
     assert await counter.ask(Total()) == 5
 
 
+@pytest.mark.extended
 async def test_a_leader_confirms_a_query_without_waiting_in_a_task(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,6 +78,7 @@ async def test_a_leader_confirms_a_query_without_waiting_in_a_task(
     assert not waits
 
 
+@pytest.mark.extended
 async def test_a_leader_that_cannot_commit_its_first_entry_refuses_a_query(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

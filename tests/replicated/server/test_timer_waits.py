@@ -13,6 +13,8 @@ from casty.testing import Cluster
 from tests.replicated.inside import cut, delay_timers, followers, store_of
 from tests.replicated.scripts import ADD, COUNT, Context, Do, Read, Scripted, World, do, read, setup
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def _late_leader(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -260,6 +260,7 @@ def test_trace_events_are_labeled_with_node_ids() -> None:
     assert [event.node for event in found if isinstance(event, Marked)] == ["n2", "10.0.0.9:1", None]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("separator", ["", " "])
 def test_hex_line_of_megabytes_is_read_whole(separator: str) -> None:
     frame = b"\x01\0\1a" + (600_005).to_bytes(4) + b"\xc6" + (600_000).to_bytes(4) + bytes(600_000)
