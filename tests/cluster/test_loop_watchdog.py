@@ -16,6 +16,7 @@ from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.replicated.execution.time_limit import TimeLimit
 from casty.replicated.leases.actor import LeaseActor
+from casty.replicated.server.admin_service import AdminService
 from tests.cluster.harness import cluster, until, within
 from tests.support import ROOT
 
@@ -113,3 +114,18 @@ async def test_a_stall_in_a_built_in_actor_does_not_blame_the_application(
     warning = blocks(caplog, "$")[0]
     assert "by built-in actor $" in warning
     assert "check whether the machine is overloaded" in warning
+
+
+@pytest.mark.extended
+async def test_a_stall_in_a_built_in_service_does_not_blame_the_application(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def receive_slowly(self, msg, ctx):
+        time.sleep(0.5)  # noqa: ASYNC251 - this stands for a stalled machine
+        ctx.reply(None)
+
+    monkeypatch.setattr(AdminService, "receive", receive_slowly)
+    async with cluster(1, heartbeat_interval=0.1, election_timeout=0.3) as (alone,):
+        await alone.ref("$replicas", node="n1").ask({}, timeout=None)
+        await until(lambda: blocks(caplog, "$replicas"))
+    assert "by built-in actor $replicas" in blocks(caplog, "$replicas")[0]
