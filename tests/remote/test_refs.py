@@ -25,7 +25,7 @@ from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
 from tests.cluster.harness import client, free_port, meshed, node, pair, until, within
 from tests.network.inside import node_of
-from tests.support.peers import Listener, peer_of
+from tests.support.peers import Listener, dialling, peer_of
 
 
 async def test_a_remote_ref_is_used_like_a_local_one() -> None:
@@ -136,6 +136,17 @@ async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> N
         for _ in range(3):
             await run_caller()
             await asyncio.sleep(1)
+
+
+async def test_a_send_waits_for_the_route_to_a_connected_node_that_cannot_be_dialed() -> None:
+    """[ACTOR-136], PEER-13: One dial has failed and the next hangs when the peer connects by itself."""
+    async with dialling() as (a, dialed, listener):
+        dialed.close()
+        (await listener.next()).close()
+        await listener.next()  # this dial gets no hello
+        async with peer_of(a, address=listener.address) as peer:
+            await a.ref("x", node="peer").send(1)
+            assert (await peer.next_of(p.ACTOR_MSG)).payload == 1
 
 
 async def test_an_ask_waits_for_its_own_node_to_finish_starting() -> None:
