@@ -36,6 +36,7 @@ from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from casty.cli.console import program
@@ -192,7 +193,8 @@ def main() -> int:
     reference = tuple(shlex.split(parsed.reference))
     run_mutant = partial(run, scale=scale, reference=reference, build=build)
     results: list[Result] = []
-    with ProcessPoolExecutor(parsed.jobs, initializer=_prepare_worker) as pool:
+    # Only a forked worker has this module's functions. No other start method imports a package's `__main__`.
+    with ProcessPoolExecutor(parsed.jobs, get_context("fork"), _prepare_worker) as pool:
         for result in pool.map(run_mutant, chosen):
             results.append(result)
             verdict = "SURVIVED" if result.wrong else ("killed" if result.mutant.killed_by else "harmless")
