@@ -129,6 +129,9 @@ def test_legitimate_design_passes(design: str, case: str, tmp_path: Path) -> Non
     """[LIBRARY-7] No case calls a correct library unsafe or stuck, and each case reaches its situation."""
     command = toy("read", "change", "demote", *design.split())
     outcome = run_case(load()[case], settings_for(command, tmp_path, trials=3 * SEEDS_FACTOR, seed=design))
+    if "no read was answered" in outcome.reason:
+        # A design that elects slowly rarely gets to answer a read, so a short search may see none.
+        outcome = run_case(load()[case], settings_for(command, tmp_path / "longer", trials=60, seed=design))
     # The toy refuses every membership change, which a long search notices.
     has_refused = outcome.reason.startswith("no membership change began") and outcome.reason.count(";") == 1
     assert outcome.state is State.PASS or has_refused, outcome.got or outcome.reason
