@@ -6,13 +6,12 @@ for tables.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from casty.base._protocol import EXT_SET, EXT_TUPLE, OPTIONAL_BYTES_MAX
-from casty.serialization.dataclass_codec import ABSENT, DataclassCodec
+from casty.serialization.dataclass_codec import ABSENT, DataclassCodec, cached_in_codec
 from casty.serialization.field_types import Check, field_checks
 from casty.serialization.packing import extension, pack
 from casty.serialization.record_codecs import ConvertedCodec
@@ -49,7 +48,7 @@ class Field(NamedTuple):
         return self.packed_default is not None and type(self.default) in (list, dict, set)
 
 
-@functools.lru_cache(4096)
+@cached_in_codec
 def describe(codec: DataclassCodec) -> tuple[Field, ...]:
     """Return the fields of a record class, in the order of their definition."""
     checks = field_checks(codec)
