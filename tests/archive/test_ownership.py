@@ -136,6 +136,7 @@ async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timel
     assert not listing_of(bucket).stored
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("evidence", ["segment", "chain"])
 async def test_divergence_stops_the_leader_until_a_take_over(
     cluster: Cluster, bucket: FaultyBucket, evidence: str

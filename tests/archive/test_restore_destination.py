@@ -110,6 +110,7 @@ def test_restore_discards_nothing_else(content: str, archive: Path, tmp_path: Pa
     assert data_files(directory) == before
 
 
+@pytest.mark.extended
 def test_restore_that_fails_at_any_rename_leaves_nothing(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

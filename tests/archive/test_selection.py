@@ -91,6 +91,7 @@ def test_restore_point_stands_in_until_the_new_owner_has_a_chain(
     assert "Use --chain 00000002 --until-index 9 " in refusal(first, capsys)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["conflict", "fork", "second cluster", "damaged record"])
 def test_ambiguous_archive_refuses_until_it_is_taken_over(
     cause: str, first: History, capsys: pytest.CaptureFixture[str]

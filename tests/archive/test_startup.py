@@ -70,6 +70,7 @@ async def test_directory_with_files_but_no_data_counts_as_new(bucket: FaultyBuck
             await add_note(tmp_path / "data")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("outage", ["fails", "hangs"])
 async def test_unreadable_archive_stops_only_a_new_cluster(
     outage: str, bucket: FaultyBucket, tmp_path: Path
@@ -90,6 +91,7 @@ async def test_unreadable_archive_stops_only_a_new_cluster(
     assert await add_note(tmp_path / "restored") == 2
 
 
+@pytest.mark.extended
 async def test_restored_copy_refuses_only_its_first_start_on_the_archive(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:
@@ -145,6 +147,7 @@ async def test_empty_member_joins_while_the_archive_is_down(
     assert "refusing" not in caplog.text
 
 
+@pytest.mark.extended
 async def test_fencing_tokens_rise_after_a_restore_that_lacks_the_latest_renewals_and_grants(
     bucket: FaultyBucket, tmp_path: Path
 ) -> None:

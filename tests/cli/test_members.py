@@ -56,6 +56,7 @@ async def test_removing_a_voter_requires_confirmation(
     assert (await fetch_report(system)).voters[1] == voters
 
 
+@pytest.mark.extended
 async def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done(virtual_time: None) -> None:
     nodes = Cluster()
     system = await nodes.start(3)

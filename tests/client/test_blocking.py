@@ -160,6 +160,7 @@ def test_advice_on_a_large_message_applies_to_a_client(client: BlockingClient) -
         client.ref("counter/large", Counter).ask(Do("echo", bytes(16 << 20)), timeout=BOUND)
 
 
+@pytest.mark.extended
 def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
     def interceptor(*_: object) -> Any:
         hooked.wait_ready()

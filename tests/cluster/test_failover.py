@@ -19,6 +19,7 @@ class Total(ReplicatedActor[int]):
         ctx.reply(self.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.extended)])
 async def test_client_gets_a_reply_soon_after_the_leader_crashes(cluster: Cluster, size: int) -> None:
     """ELECT-1, PREVOTE-2: Failover takes much less than the election timeout of one second."""

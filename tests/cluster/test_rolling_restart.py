@@ -155,6 +155,7 @@ async def test_in_memory_cluster_survives_a_hasty_rolling_restart_with_stalls(
     assert all(commands == ["before", "after"] for commands in applied.values())
 
 
+@pytest.mark.extended
 async def test_stopping_voter_finds_a_restarted_node_that_has_no_seeds() -> None:
     """MEMBERS-16: Nobody has redialed the first node when the second is told to stop."""
     async with harness.cluster(3) as (first, second, third):
@@ -205,6 +206,7 @@ async def test_in_memory_cluster_stops_as_a_whole_without_waiting(cluster: Clust
             await asyncio.gather(*map(cluster.stop, cluster.systems))
 
 
+@pytest.mark.extended
 async def test_wait_for_a_readmission_ends_within_the_shutdown_deadline(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

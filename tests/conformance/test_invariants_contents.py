@@ -193,6 +193,7 @@ def test_later_violations_are_only_counted() -> None:
     assert (len(checker.violations), checker.left_out) == (EACH_MAX, EACH_MAX + 3 - EACH_MAX)
 
 
+@pytest.mark.extended
 def test_memory_use_is_independent_of_trace_length(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attribution, "REQUESTS_OPEN_MAX", 50)
     monkeypatch.setattr(logs, "ENTRIES_MAX", 50)

@@ -134,6 +134,7 @@ def test_a_shortened_search_is_partial(profile: str, settings: dict[str, Any], i
     assert {each["verdict"] for each in found["safety"]} <= {"partial" if is_shortened else "PASS"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "state", [State.UNSUPPORTED, State.INCOMPLETE, State.INCONCLUSIVE, State.HARNESS_ERROR, State.XFAIL]
 )
@@ -150,6 +151,7 @@ def test_a_case_that_did_not_pass_leaves_its_property_partial(state: State, tmp_
     assert f'1 {state} (<a href="#P-06">P-06</a>)' in html
 
 
+@pytest.mark.extended
 def test_cases_that_do_not_apply_are_listed_and_not_counted(tmp_path: Path) -> None:
     outcomes = all_passed(level=Level.CORE, E_26=State.SKIP, E_52=State.SKIP)
     found = graded(outcomes, level=Level.CORE)

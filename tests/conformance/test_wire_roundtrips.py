@@ -53,6 +53,7 @@ def through_the_wire(value: Any) -> Any:
     return decode(encode(message("ACTOR_MSG", "echo", message=value)))["message"]
 
 
+@pytest.mark.extended
 @examples()
 @given(VALUES)
 @example({None: 1, True: 2, "": 3, b"": 4, (1,): 5})

@@ -40,6 +40,7 @@ def test_every_mutant_applies_and_changes_the_code(mutant: Mutant) -> None:
     apply_each_edit(mutant, Library())
 
 
+@pytest.mark.extended
 def test_every_mutant_of_the_tutorial_applies_and_changes_the_code(tmp_path: Path) -> None:
     write_node(tmp_path)
     for mutant in load(TUTORIAL):

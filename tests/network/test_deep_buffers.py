@@ -35,6 +35,7 @@ class Document(casty.ReplicatedActor[Swap]):
         self.data = msg.data
 
 
+@pytest.mark.extended
 def test_a_member_receives_a_snapshot_at_the_rate_of_its_link() -> None:
     """PEER-9: The leader's ping waits behind the snapshot, so the follower sends signs of life."""
 

@@ -154,6 +154,7 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
     )
 
 
+@pytest.mark.extended
 async def test_snapshot_is_due_at_the_byte_threshold() -> None:
     """SNAP-9: The log's size in bytes also triggers a snapshot, but a large state is not rewritten for
     every large command.

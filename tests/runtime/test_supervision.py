@@ -114,6 +114,7 @@ async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
     assert await forgiving.ask("a") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pause", [0.0, 60.0])
 @pytest.mark.usefixtures("failing_actors")
 async def test_actor_stops_normally_after_restarts(pause: float, caplog: pytest.LogCaptureFixture) -> None:

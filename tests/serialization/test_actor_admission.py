@@ -119,6 +119,7 @@ def test_each_alias_of_a_generic_actor_admits_its_own_messages(app: ModuleType) 
     assert types.class_named("notebook_app:Join") is app.Join
 
 
+@pytest.mark.extended
 def test_registry_does_not_keep_an_actor_class_alive() -> None:
     types = new_types()
 

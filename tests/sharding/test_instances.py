@@ -64,6 +64,7 @@ async def test_a_failed_start_fails_the_waiting_calls_and_the_next_one_tries_aga
     assert [(letter.message, letter.may_be_handled) for letter in letters] == [(Note(1), False)]
 
 
+@pytest.mark.extended
 async def test_the_log_and_the_timeouts_name_a_start_that_hangs(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -139,6 +139,7 @@ def problems_in(situation: Situation, *, with_one_off_calls: bool) -> list[str]:
     return problems
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "situation",
     [

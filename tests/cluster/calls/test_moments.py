@@ -132,6 +132,7 @@ def test_before_the_start_no_ask_waits() -> None:
             assert outcome.is_immediate, outcome.description
 
 
+@pytest.mark.extended
 def test_during_the_start_an_append_without_forwarding_returns_false() -> None:
     """[ACTOR-35]: The call neither raises nor waits while the node reads its data directory."""
     outcomes = {str(outcome.call.row): outcome for outcome in outcomes_in(situations.during_a_short_start)}
@@ -140,6 +141,7 @@ def test_during_the_start_an_append_without_forwarding_returns_false() -> None:
     assert outcome.is_immediate
 
 
+@pytest.mark.extended
 def test_during_the_start_a_node_behaves_like_one_that_knows_no_leader() -> None:
     """[ACTOR-35]: The outcomes are the same, except that a snapshot waits for the data directory."""
     starting = outcomes_in(situations.during_a_long_start)
@@ -152,6 +154,7 @@ def test_during_the_start_a_node_behaves_like_one_that_knows_no_leader() -> None
     assert differences == ["create_snapshot() on the system waits, but without a leader it returns False"]
 
 
+@pytest.mark.extended
 def test_a_call_that_waits_for_a_leader_succeeds_after_a_short_start() -> None:
     """[ACTOR-35]: The start fails no call that would succeed after it, unless the call may not wait."""
     starting = outcomes_in(situations.during_a_short_start)

@@ -62,6 +62,7 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         assert node_of(leader).failure.error is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("shortage", [OSError(errno.EMFILE, "Too many open files"), MemoryError()], ids=repr)
 async def test_a_shortage_during_a_transfer_is_not_damage(
     tmp_path: Path, shortage: Exception, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -164,6 +164,7 @@ async def test_the_log_tells_the_crash_of_a_holder_from_its_shutdown(
         assert expiries == []
 
 
+@pytest.mark.extended
 async def test_exceptions_propagate_unchanged_from_a_lease_block(client: Client) -> None:
     """[ACTOR-51]."""
     for error in (ValueError("mine"), TimeoutError("mine")):
@@ -173,6 +174,7 @@ async def test_exceptions_propagate_unchanged_from_a_lease_block(client: Client)
     assert await held(client, timeout=1) > 0
 
 
+@pytest.mark.extended
 async def test_a_call_that_is_cancelled_leaves_no_lease_behind(cluster: Cluster) -> None:
     """[ACTOR-50] The cancellation may come in any loop iteration, with the request in flight or
     just answered.
