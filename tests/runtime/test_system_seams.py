@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-import types
 from typing import Any
 
 import pytest
@@ -155,9 +153,7 @@ def test_distributed_factory_creates_a_distributed_actor_system(monkeypatch: pyt
     def distributed_system(*args: Any, **options: Any) -> Any:
         return args, options
 
-    module = types.ModuleType("casty.cluster.system")
-    module.DistributedActorSystem = distributed_system  # a stand-in
-    monkeypatch.setitem(sys.modules, "casty.cluster.system", module)
+    monkeypatch.setattr("casty.system.DistributedActorSystem", distributed_system)
     made: Any = ActorSystem.distributed(
         host="192.168.1.10", port=8001, seeds=["192.168.1.11:8001"], expected_cluster_size=3, node_id="node-1"
     )
