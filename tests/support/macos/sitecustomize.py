@@ -78,6 +78,7 @@ def replace(owner: object, name: str, value: object) -> None:
 def report_darwin() -> None:
     """Set `sys.platform` to "darwin", and stub the macOS module that urllib then imports."""
     sysconfig.get_config_vars()  # Cache the build settings now, because their file is named after the platform.
+    importlib.import_module("ctypes.util")  # On macOS, it looks up functions that Linux's C library lacks.
     replace(sys, "platform", "darwin")
 
     system_proxies = types.ModuleType("_scproxy")  # imported by urllib
@@ -91,6 +92,7 @@ def remove_linux_only_attributes() -> None:
         for name in names:
             vars(module).pop(name, None)  # Some builds of Python lack a few of them already.
     replace(selectors, "DefaultSelector", selectors.PollSelector)
+    replace(os, "process_cpu_count", os.cpu_count)  # Linux's version calls `sched_getaffinity`.
 
 
 def add_full_fsync() -> None:
@@ -247,8 +249,8 @@ def lower_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, DEFAULT_DESCRIPTOR_LIMIT), hard))
 
 
+remove_linux_only_attributes()  # first, because the next step imports modules that look for them
 report_darwin()
-remove_linux_only_attributes()
 add_full_fsync()
 refuse_extra_loopback_addresses()
 refuse_options_on_ended_connections()
