@@ -114,7 +114,7 @@ class RemoteAsker:
         """Encode the response frame for an application error whose class is named `kind` (spec VALUE-9)."""
         wire = self._node.wire
         response = _failure(self.number, "ACTOR_FAILED", kind, text_of(error))
-        data = wire.values.encode(error)
+        data = wire.values.encode(error, is_reply=True)
         return wire.encode(response._replace(error=data if self.connection.reads_tables else plain_form(data)))
 
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:

@@ -13,10 +13,15 @@ from typing import Any
 
 from casty.errors import SerializationError
 from casty.serialization.dataclass_codec import ABSENT, DataclassCodec, is_recreated
-from casty.serialization.field_types import mismatched_fields, retyped_fields
+from casty.serialization.field_types import Check, field_checks, mismatched_fields
 from casty.serialization.record_codecs import PydanticCodec
 from casty.serialization.records import record_fields
 from casty.serialization.type_hints import field_hints
+
+
+def command_checks(codec: DataclassCodec) -> dict[str, Check]:
+    """Return the checks that the sender of a command makes, by field name."""
+    return field_checks(codec)
 
 
 def allowed_violations(codec: DataclassCodec, record: object) -> list[str]:
@@ -35,15 +40,6 @@ def allowed_violations(codec: DataclassCodec, record: object) -> list[str]:
                     f"{_mismatch(codec, name, fields)}; correct the value or the annotation"
                 )
     return [codec.stored_names.stored(name) for name in names]
-
-
-def reject_retyped(codec: DataclassCodec, fields: Mapping[str, object], loose: object) -> None:
-    """Raise `SerializationError` if a decoded field violates its annotation, unless it is listed in `loose`."""
-    if retyped := retyped_fields(codec, fields, loose):
-        raise SerializationError(
-            f"{_mismatch(codec, retyped[0], fields)}; keep the old type in the annotation, and convert the "
-            "value in the apply callback"
-        )
 
 
 def _is_default(codec: DataclassCodec, name: str, value: object) -> bool:

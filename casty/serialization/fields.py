@@ -35,8 +35,9 @@ class Field(NamedTuple):
     stored_name: str
     """The name in encoded records, which `stored_as` may have kept from an earlier version."""
     may_be_absent: bool
+    """Whether an encoded record may lack the field, because it is not set or holds its sentinel default."""
     default: object
-    """The constant default, or `ABSENT`. A field that equals it is marked as optional (COMMIT-8)."""
+    """The constant default, or `ABSENT` for none or a sentinel. An equal value is optional (COMMIT-8)."""
     packed_default: bytes | None
     """The encoding of every value that equals the default, if that is known in advance."""
     check: Check | None
@@ -52,13 +53,14 @@ class Field(NamedTuple):
 def describe(codec: DataclassCodec) -> tuple[Field, ...]:
     """Return the fields of a record class, in the order of their definition."""
     checks = field_checks(codec)
+    defaults = {name: default for name, default in codec.constants.items() if name not in codec.sentinels}
     return tuple(
         Field(
             name,
             codec.stored_names.stored(name),
-            name not in codec.at_init,
-            codec.constants.get(name, ABSENT),
-            _packed(codec.constants.get(name, ABSENT)),
+            name not in codec.at_init or name in codec.sentinels,
+            defaults.get(name, ABSENT),
+            _packed(defaults.get(name, ABSENT)),
             checks.get(name),
         )
         for name in codec.keys

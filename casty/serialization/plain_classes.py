@@ -13,7 +13,7 @@ from enum import Enum, EnumType, Flag
 from types import FunctionType, MemberDescriptorType, MethodType, WrapperDescriptorType
 from typing import Any, Final
 
-from casty.serialization.dataclass_codec import has_varying_default
+from casty.serialization.defaults import has_custom_factory
 from casty.serialization.error_text import has_only_standard_types
 from casty.serialization.introspection import module_of, mro_of, namespace_of, qualname_of
 from casty.serialization.migration import has_migrate
@@ -60,7 +60,7 @@ def find_custom_code(cls: type) -> str | None:
 def has_custom_default(field: Field[Any]) -> bool:
     """Return whether computing, copying or hashing a field's default could run custom code."""
     if field.default is MISSING:
-        return has_varying_default(field)
+        return has_custom_factory(field)
     default: object = field.default
     if issubclass(type(default), Enum):
         return find_custom_code(type(default)) is not None

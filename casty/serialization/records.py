@@ -19,7 +19,9 @@ EXTRA: Final = "$extra"
 UNSET: Final = "$unset"
 """Metadata key listing a pydantic model's fields that were not set explicitly. Other classes ignore it."""
 LOOSE: Final = "$loose"
-"""Metadata key listing the fields that already violated their annotations when stored (VALUE-12)."""
+"""Metadata key listing the fields that violated their annotations or held a sentinel default (VALUE-12)."""
+COLLISIONS: Final = "$collisions?"
+"""The optional field in which a log command records its writer's name collisions; see `command_moves`."""
 
 
 def is_record(cls: type) -> bool:

@@ -16,7 +16,8 @@ from casty.base.annotations import annotations_of, hints_of
 from casty.base.text import shown
 from casty.errors import ApplicationError, UnknownTypeError
 from casty.serialization.application_errors import ORIGINAL
-from casty.serialization.dataclass_codec import DataclassCodec, constant_defaults
+from casty.serialization.dataclass_codec import DataclassCodec
+from casty.serialization.defaults import constant_defaults
 from casty.serialization.field_types import mismatched_fields
 from casty.serialization.migration import build_stored, convert_attributes, has_migrate
 from casty.serialization.packing import is_array
@@ -58,7 +59,7 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
     """
     marks = fields.pop(LOOSE, None)
     loose = marks if is_array(marks) else []
-    error: Any = build_stored(codec, fields, (), None)
+    error: Any = build_stored(codec, fields, (), (), None)
     name, text, arguments, attributes = fields["value"]
     if ORIGINAL in vars(error):
         if is_request:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import logging
+import re
+import threading
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
+from functools import cached_property
 from io import BytesIO
 
 import pydantic
@@ -61,13 +65,82 @@ def test_public_attribute_is_refused_unless_the_receiver_recomputes_it(mode, cou
             codec.encode(orders)
 
 
-@pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.REPLY, CodecMode.COMMAND])
+class Lines:
+    def __init__(self):
+        self.prices = []
+
+
+@dataclass
+class Cart:
+    owner: str
+
+    def __post_init__(self):
+        self._prices = []
+        self._lines = Lines()
+        self._lock = threading.Lock()
+        self._locks = [threading.Lock()]
+        self._log = logging.getLogger("cart")
+        self._pattern = re.compile(self.owner)
+
+    @cached_property
+    def _greeting(self):
+        return f"Hello, {self.owner}"
+
+
+@every_mode
 @alone_and_in_a_table
-def test_private_cache_stays_behind(mode, count):
-    order = Order(4)
-    order._cache = object()
-    codec = codec_with(Order, mode)
-    assert vars(codec.decode(codec.encode([order] * count))[0]) == {"count": 4}
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda cart: cart._prices.append(30),
+        lambda cart: cart._lines.prices.append(30),
+        lambda cart: setattr(cart, "_total", 30),
+    ],
+    ids=["in a list", "in another object", "a new attribute"],
+)
+def test_private_attribute_is_refused_unless_the_receiver_recomputes_it(mode, count, change):
+    """[VALUE-8] Locks, loggers and a cached property hold no data, so they do not stop a value."""
+    codec = codec_with(Cart, mode)
+    carts = [Cart("ann") for _ in range(count)]
+    assert carts[-1]._greeting == codec.decode(codec.encode(carts))[-1]._greeting
+    change(carts[-1])
+    with pytest.raises(SerializationError, match=r"'_\w+' .* would be lost.* field, or as a cached_property"):
+        codec.encode(carts)
+
+
+NOT_GIVEN = sentinel("NOT_GIVEN")
+
+
+@dataclass(frozen=True)
+class Patch:
+    name: str
+    limit: int = NOT_GIVEN
+
+    @staticmethod
+    def migrate(stored):
+        return {"limit": 7} | stored
+
+
+class PatchModel(BaseModel):
+    name: str
+    limit: int | pydantic.MISSING = pydantic.MISSING
+
+
+@every_mode
+@alone_and_in_a_table
+@pytest.mark.parametrize(("cls", "default"), [(Patch, NOT_GIVEN), (PatchModel, pydantic.MISSING)])
+def test_a_field_arrives_with_its_sentinel_default(mode, count, cls, default):
+    """[VALUE-12] `migrate` does not take the field for one that an older version lacked."""
+    codec = codec_with(cls, mode)
+    sent = [cls(name="a")] * count + [cls(name="b", limit=3), cls(name="c", limit=default)]
+    arrived = codec.decode_checked(codec.encode(sent))
+    assert arrived == sent
+    assert arrived[0].limit is default
+
+
+def test_a_sentinel_is_refused_outside_the_field_whose_default_it_is():
+    with pytest.raises(SerializationError, match=r"Patch\.name: .*NOT_GIVEN can be sent only as a field's own"):
+        codec_with(Patch).encode(Patch(NOT_GIVEN))
 
 
 @alone_and_in_a_table

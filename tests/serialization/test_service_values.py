@@ -46,12 +46,14 @@ def codec(request: pytest.FixtureRequest) -> ValueCodec:
 
 
 def assert_refused(model: object, text: str, path: str = "") -> None:
-    """Check that the caller refuses a model in a command, and the receiver in a message or a reply."""
+    """Check that a model is refused in a command, in a message, and in the reply of a non-member."""
     with pytest.raises(SerializationError, match=f"(?s){path}.*{text}"):
         ValueCodec(TypeRegistry(), CodecMode.COMMAND).encode(model)
-    messages = ValueCodec(TypeRegistry())
+    types = TypeRegistry()
+    messages = ValueCodec(types)
     data = messages.encode(model)
-    for decode in (messages.decode, messages.decode_reply, messages.decode_limited):
+    from_non_member = ValueCodec(types, is_limited=True)
+    for decode in (messages.decode, from_non_member.decode_reply, messages.decode_limited):
         with pytest.raises(SerializationError, match=f"(?s){text}"):
             decode(data)
 
