@@ -6,6 +6,16 @@ from casty.testing.copying import CopyingActorSystem
 from casty.testing.failures import expect_failure
 from casty.testing.fault_runs import run_with_faults
 from casty.testing.probe import Probe
+from casty.testing.version import Version
 from casty.testing.virtual_time import run
 
-__all__ = ["Cluster", "CopyingActorSystem", "Probe", "check_backup", "expect_failure", "run", "run_with_faults"]
+__all__ = [
+    "Cluster",
+    "CopyingActorSystem",
+    "Probe",
+    "Version",
+    "check_backup",
+    "expect_failure",
+    "run",
+    "run_with_faults",
+]

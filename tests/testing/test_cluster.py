@@ -483,3 +483,25 @@ async def test_every_form_of_worker_checks_the_parameters_of_its_handler(cluster
             with pytest.raises(TypeError, match=rf"arguments \(job, ctx\), but .*{handler.__name__} does not"):
                 owner.worker(Mail, handler)
         owner.worker(Mail, decorated)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("replace_lost_disks", [False, True])
+async def test_data_survives_the_loss_of_each_disk_in_turn(cluster: Cluster, replace_lost_disks: bool) -> None:
+    system = await cluster.start(3, prepare, replace_lost_disks=replace_lost_disks)
+    total = system.ref("total/1", Total)
+    for node in ("n1", "n2", "n3"):
+        await total.ask(1)
+        before = {member.storage_id for member in cluster.systems[node].members}
+        await cluster.replace_disk(node)
+        assert len({member.storage_id for member in cluster.systems[node].members} - before) == 1
+    await cluster.kill(await cluster.leader())
+    assert await total.ask(1) == 4
+
+
+@pytest.mark.extended
+async def test_only_member_cannot_replace_its_disk(cluster: Cluster) -> None:
+    await cluster.start(1)
+    await cluster.replace_disk(await cluster.add_node())
+    with pytest.raises(ValueError, match="'n1' has the only copy"):
+        await cluster.replace_disk("n1")

@@ -14,11 +14,12 @@ from threading import Condition, Event, Thread  # noqa: TID251
 from types import AsyncGeneratorType, CoroutineType
 from typing import Any, cast
 
-from casty.base import platform
+from casty.base import platform, subclasses
 from casty.base.disk import Sizes
 from casty.base.platform import Platform
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.disk import HostDisk
+from casty.testing.sim.imports import Imports
 from casty.testing.sim.loop import SimulatedLoop
 from casty.testing.sim.network import Interface, Network, SimulatedSocket
 from casty.testing.sim.threads import (
@@ -86,20 +87,22 @@ class Host:
 
 
 class Process(Platform):
-    """One process: its event loop, threads and open files."""
+    """One process: its event loop, threads, modules and open files."""
 
     has_watchdog = False
     has_signals = False
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self.threads = Threads(host.clock)
+        self.imports = Imports()
+        self.threads = Threads(host.clock, self.imports)
         self.disk = self.files = host.disk.open(self.threads)
         self.segment_sizes = SIZES
         self.random = Random(host.random.getrandbits(64))
         self.context = contextvars.copy_context()
         self.context.run(platform.active.set, self)
-        self.loop = SimulatedLoop(host.clock, self.context, host.interface)
+        self.context.run(subclasses.is_visible.set, self.imports.has_class)
+        self.loop = SimulatedLoop(host.clock, self.context, host.interface, self.imports)
         self.threads.loop_blocked = self.loop.block
         self.main: asyncio.Task[Any] | None = None
         self.ended: Callable[[], object] = lambda: None
@@ -165,7 +168,12 @@ class Process(Platform):
 
     def unwind(self) -> None:
         """Free the tasks and threads of a halted process. That necessarily runs their cleanup code."""
-        self.threads.unwind()
+        with self.imports:
+            self.threads.unwind()
+            self._close_killed_tasks()
+        self.imports.close()
+
+    def _close_killed_tasks(self) -> None:
         tasks, self._killed_tasks = self._killed_tasks, []
         closed: set[asyncio.Task[Any]] = set()
         while tasks:

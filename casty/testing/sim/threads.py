@@ -16,6 +16,7 @@ from queue import Empty, SimpleQueue
 from threading import Condition, Event, Lock, Thread, current_thread  # noqa: TID251
 
 from casty.testing.sim.clock import Clock
+from casty.testing.sim.imports import Imports
 
 WAKE_SECONDS = 30e-6
 """Scheduling latency between waking a thread and running it."""
@@ -31,8 +32,9 @@ class Killed(BaseException):
 class Threads:
     """The threads of one process."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, imports: Imports) -> None:
         self.clock = clock
+        self.imports = imports
         self.is_over = False
         self.free_at = 0.0
         """No thread runs before this time, because the process is paused."""
@@ -175,12 +177,14 @@ class SimulatedThread(Thread):
 
     def _run_until_blocked(self) -> None:
         self.resumes_at = math.inf
-        if self._has_begun:
-            self._may_run.release()
-        else:
-            self._has_begun = True
-            super().start()
-        if not self._has_paused.acquire(timeout=REAL_SECONDS_MAX):
+        with self._threads.imports:
+            if self._has_begun:
+                self._may_run.release()
+            else:
+                self._has_begun = True
+                super().start()
+            has_paused = self._has_paused.acquire(timeout=REAL_SECONDS_MAX)
+        if not has_paused:
             self._end()
             frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage] (documented in the library reference)  # noqa: TID251
             stack = "".join(traceback.format_stack(frames.get(self.ident or 0), 5))
