@@ -175,7 +175,7 @@ def _is_too_large_for_repr(value: object) -> bool:
 def _children_of(value: Any) -> Iterable[object]:
     """Return the values that the `repr` of a collection, a record or an exception includes."""
     kind: Any = type(cast("object", value))
-    if issubclass(kind, dict):
+    if issubclass(kind, (dict, frozendict)):
         return [*value.keys(), *value.values()]
     if issubclass(kind, (list, tuple, set, frozenset, deque)):
         return cast("Iterable[object]", value)

@@ -27,6 +27,9 @@ _IMMUTABLE: Final[frozenset[type]] = frozenset(
 _DEPTH_MAX: Final = 16
 """Deeper values, including cyclic ones, go to the codec, which enforces the protocol's nesting limit."""
 
+_ITEMS_MAX: Final = 1 << 19
+"""Larger values go to the codec, too. A few lists that repeat one another could take hours to copy."""
+
 
 @dataclass(slots=True)
 class Copy:
@@ -59,6 +62,7 @@ class Copier:
         self._dataclasses: dict[type, DataclassCodec] = {}
         self._needs_codec: set[type] = set()
         """The message types for which a copy has failed."""
+        self._items_left = 0
 
     def add(self, cls: type, codec: DataclassCodec) -> None:
         """Copy instances of a class that the codec has accepted, if the class is plain enough."""
@@ -75,6 +79,7 @@ class Copier:
             return Copy(value)
         if message_type in self._needs_codec:
             return None
+        self._items_left = _ITEMS_MAX
         try:
             return Copy(self._copy(value, _DEPTH_MAX))
         except _NewClassError:
@@ -86,7 +91,7 @@ class Copier:
     def _copy(self, value: Any, depth: int) -> object:
         """Copy a value whose type is not in `_IMMUTABLE`, descending at most `depth` levels."""
         kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
-        if not depth:
+        if not depth or self._items_left < 0:
             raise _NeedsCodecError
         if kind in self._dataclasses:
             return self._copy_dataclass(value, kind, depth)
@@ -104,6 +109,7 @@ class Copier:
         raise _NewClassError
 
     def _copy_items(self, items: list[object] | tuple[object, ...], depth: int) -> list[object]:
+        self._items_left -= len(items)
         # Most items are scalars, and testing for them here saves a call for each.
         return [
             item
@@ -129,6 +135,7 @@ class Copier:
             fields = attributes.copy()
             for name, item in attributes.items():
                 if type(item) not in _IMMUTABLE and not (type(item) is str and item.isascii()):
+                    self._items_left -= 1
                     fields[name] = self._copy(item, depth - 1)
             object.__setattr__(result, "__dict__", fields)
         return result

@@ -15,10 +15,11 @@ from typing import Any, Final
 
 from casty.base.text import clipped, text_of
 from casty.serialization.extensions import ENCODERS
+from casty.serialization.ordered_sets import FROZENSETS, SETS
 
 _SCALARS: Final = frozenset({NoneType, bool, int, float, str, bytes, *ENCODERS})
-_SEQUENCES: Final = frozenset({list, tuple, set, frozenset, deque})
-_MAPPINGS: Final = frozenset({dict, defaultdict, Counter})
+_SEQUENCES: Final = frozenset({list, tuple, deque, *SETS, *FROZENSETS})
+_MAPPINGS: Final = frozenset({dict, frozendict, defaultdict, Counter})
 
 
 def describe_error(error: BaseException, cls: Any, fields: Mapping[str, object]) -> str:

@@ -66,7 +66,7 @@ def is_coerced(sent: Any, checked: Any) -> bool:
     if type(sent) is not type(checked):
         return bool(sent != checked)
     kind: type = type(sent)  # pyright: ignore[reportUnknownVariableType] (the value is `Any`)
-    if issubclass(kind, dict):
+    if issubclass(kind, (dict, frozendict)):
         # Validating a TypedDict reorders its keys, and drops unknown ones.
         if all(type(key) is str for key in sent) and sent.keys() >= checked.keys():
             return any(is_coerced(sent[key], value) for key, value in checked.items())

@@ -9,10 +9,11 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import Final
 
+from casty.serialization.ordered_sets import SETS
 from casty.serialization.records import is_record
 from casty.serialization.value_codec import ValueCodec
 
-_CONTAINERS: Final[frozenset[type]] = frozenset({list, dict, set, deque, defaultdict, Counter})
+_CONTAINERS: Final[frozenset[type]] = frozenset({list, dict, deque, defaultdict, Counter, *SETS})
 
 
 def shared_among(objects: list[object]) -> list[int]:

@@ -15,6 +15,9 @@ from types import FunctionType
 
 import msgpack
 
+import tests.serialization.older_python  # noqa: F401
+
+# isort: split
 from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.serialization.decoding_cost import decoding_cost

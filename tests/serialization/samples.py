@@ -93,6 +93,7 @@ KEYS = [
     lambda random: UUID(int=random.getrandbits(128)),
     lambda random: random.choice(list(Color)),
     lambda random: (random.randrange(9), "key"),
+    lambda random: frozendict({"key": random.randrange(9)}),
 ]
 SCALARS = [
     *KEYS,
@@ -150,6 +151,7 @@ def new_maker(random, levels):
             lambda: random.choice([set, frozenset])(several(lambda: key(random))),
             lambda: deque(several(), random.choice([None, 9])),
             lambda: defaultdict(list, pairs()),
+            lambda: frozendict(pairs()),
             lambda: Counter(several(lambda: key(random))),
         ]
     )
@@ -169,10 +171,11 @@ def exactly(value):
         return kind, exactly(vars(value)), sorted(value.model_fields_set)
     if dataclasses.is_dataclass(value):
         return kind, [exactly(getattr(value, each.name)) for each in dataclasses.fields(value)]
-    if isinstance(value, dict):
+    if isinstance(value, (dict, frozendict)):
         return kind, getattr(value, "default_factory", None), list(map(exactly, value.items()))
     if isinstance(value, (list, tuple, deque)):
         return kind, getattr(value, "maxlen", None), list(map(exactly, value))
     if isinstance(value, (set, frozenset)):
-        return kind, sorted(repr(exactly(item)) for item in value)
+        # A set in a command has a subclass that keeps its order.
+        return isinstance(value, set), sorted(repr(exactly(item)) for item in value)
     return kind, hex(value) if kind is int else repr(value)

@@ -10,7 +10,7 @@ import pytest
 
 from casty import MessageTooLargeError, SerializationError
 from casty.serialization.value_codec import CodecMode, ValueCodec
-from tests.serialization.samples import Box, Color, exactly, new_registry
+from tests.serialization.samples import Box, Color, Point, exactly, new_registry
 
 LIMIT = 10_000
 TEXT = "x" * 5000
@@ -59,6 +59,32 @@ def test_value_with_shared_parts_is_refused_before_it_fills_memory(case, mode):
     finally:
         tracemalloc.stop()
     assert codec.encode(ordinary) == expected
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda value: [value, value],
+        lambda value: (value, value),
+        lambda value: {"a": value, "b": value},
+        lambda value: frozendict({1: value, 2: value}),
+        lambda value: Point(value, value),
+    ],
+)
+def test_repeated_parts_are_refused_long_before_the_limit_is_reached(wrap):
+    """No amount of patience would reach the limit of a snapshot by counting bytes."""
+    codec = ValueCodec(new_registry(), CodecMode.STATE, max_bytes=1 << 40)
+    with pytest.raises(MessageTooLargeError, match="holds several times"):
+        codec.encode(["first", nested(wrap, 50)])
+    assert codec.decode(codec.encode([1])) == [1]
+
+
+def test_repeated_parts_that_fit_are_encoded():
+    value = nested(lambda value: [value, value], 10, "x" * 1000)
+    codec = ValueCodec(new_registry(), max_bytes=1_030_000)
+    for _ in range(2):
+        assert codec.decode(codec.encode(value)) == value
 
 
 @pytest.mark.parametrize("width", [1, 6, 300])

@@ -23,10 +23,11 @@ from casty.serialization.collision_advice import collision_advice
 from casty.serialization.extensions import ENCODERS
 from casty.serialization.field_types import check_of
 
-_MAPPINGS: Final[tuple[type, ...]] = (dict, Counter, defaultdict, Table)
+_MAPPINGS: Final[tuple[type, ...]] = (dict, frozendict, Counter, defaultdict, Table)
 _FAMILIES: Final[tuple[tuple[type, ...], ...]] = (_MAPPINGS, (list, tuple, deque), (set, frozenset))
 """Groups of collection types that are automatically converted to one another."""
-_COLLECTIONS: Final = frozenset(chain(*_FAMILIES))
+_COLLECTIONS: Final = frozenset(chain(*_FAMILIES)) - {frozendict}
+"""Stored metadata calls a frozendict "object", like any registered class. Another name would not match it."""
 _NUMBERS: Final = frozenset({bool, int, float, complex, Decimal})
 _BUILT_IN: Final = frozenset({*_COLLECTIONS, *_NUMBERS, *ENCODERS, str, bytes})
 

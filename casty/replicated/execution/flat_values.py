@@ -28,7 +28,7 @@ type Copy = Callable[[Any], object]
 """Makes a shallow copy of a flat value. Two copies are equal only if the value has not changed between them."""
 
 _SEQUENCES: Final = frozenset({list, tuple, deque, set, frozenset})
-_MAPPINGS: Final = frozenset({dict, defaultdict, Counter})
+_MAPPINGS: Final = frozenset({dict, frozendict, defaultdict, Counter})
 _HINT_LEVELS_MAX: Final = 8
 """The depth at which a type hint no longer counts as a scalar. An alias may contain itself."""
 
