@@ -70,6 +70,26 @@ def partial_hints_of(owner: Callable[..., object]) -> dict[str, list[object]]:
     return parts
 
 
+def qualified_hints_of(typed_dict: type) -> dict[str, object]:
+    """Return the resolvable type hints of a `TypedDict`, with their qualifiers, such as `NotRequired`."""
+    hints: dict[str, object] = {}
+    scope = _scope_of(typed_dict)
+    # A quoted annotation of a `TypedDict` is evaluated in its module, which lacks the type parameters.
+    parameters = {parameter.__name__: parameter for parameter in typed_dict.__type_params__}
+    for name, annotation in annotations_of(typed_dict).items():
+        with suppress(Exception):
+            hints[name] = _resolve(annotation, scope, parameters, include_extras=True)
+    return hints
+
+
+def resolve_in_module(module: str, annotation: object) -> object:
+    """Resolve an annotation with the globals of a module. Return it unchanged if that is impossible."""
+    try:
+        return _resolve(annotation, dict(vars(sys.modules[module])))
+    except Exception:
+        return annotation
+
+
 def resolve_in(cls: type, annotation: object) -> object:
     """Resolve an annotation of `cls` or of one of its bases. Return it unchanged if that is impossible."""
     # These contain no forward reference. `isinstance` would trigger the import behind a lazy proxy.
@@ -113,11 +133,7 @@ def value_of(alias: TypeAliasType) -> object:
 
 def resolve_alias(alias: TypeAliasType) -> object:
     """Return the target of a type alias like `value_of`, but with any quoted names resolved, if possible."""
-    value = value_of(alias)
-    try:
-        return _resolve(value, dict(vars(sys.modules[alias.__module__ or ""])))
-    except Exception:
-        return value
+    return resolve_in_module(alias.__module__ or "", value_of(alias))
 
 
 def bounds_of(variable: TypeVar) -> tuple[object, ...]:
@@ -153,10 +169,12 @@ def _scope_of(definition: Any) -> _Scope:
     return scope
 
 
-def _resolve(annotation: object, scope: _Scope) -> object:
+def _resolve(
+    annotation: object, scope: _Scope, local: _Scope | None = None, *, include_extras: bool = False
+) -> object:
     """Evaluate one annotation, including the forward references inside it. This can raise any exception."""
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})  # only a class allows `ClassVar`
-    return typing.get_type_hints(holder, globalns=scope, localns={})["value"]  # noqa: TID251
+    return typing.get_type_hints(holder, scope, local or {}, include_extras=include_extras)["value"]  # noqa: TID251
 
 
 def _resolvable_parts(annotation: object, scope: _Scope) -> Iterator[object]:

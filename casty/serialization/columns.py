@@ -6,7 +6,7 @@ they are, it can also pack the containers, and no table is written.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import Flag
 from functools import partial
 from itertools import compress
@@ -14,9 +14,10 @@ from operator import itemgetter, length_hint, not_
 from typing import Any, Final
 
 from casty.base import _protocol as p
-from casty.serialization.command_fields import allowed_violations
+from casty.serialization.command_fields import allowed_violations, command_checks
 from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec
 from casty.serialization.expansion import ExtensionBuilder
+from casty.serialization.field_types import Check, field_checks
 from casty.serialization.fields import Field, describe, is_mutable, may_have_other_attributes
 from casty.serialization.keys import TEXTS
 from casty.serialization.lowering import Lowering
@@ -216,7 +217,7 @@ class ColumnWriter:
         if parts is None:
             return None
         fields = list(zip(describe(codec), parts, strict=True))
-        if encoder.is_stored and not _fit_annotations(fields):
+        if encoder.is_stored and not _fit_annotations(fields, field_checks(codec)):
             return None
         if not codec.round_trips:
             encoder.to_try.add(object)
@@ -231,7 +232,7 @@ class ColumnWriter:
             names.append(UNSET)
             lowered.append([UNSET, ["values", unset]])
         # Only lowering has a budget. Before it, the check could walk a value with shared parts for hours.
-        if encoder.is_command and not _fit_annotations(fields):
+        if encoder.is_command and not _fit_annotations(fields, command_checks(codec)):
             names.append(LOOSE)
             lowered.append([LOOSE, ["values", [allowed_violations(codec, item) for item in items]]])
         self._padding += padding_for(len(items), names)
@@ -269,8 +270,8 @@ def map_of_lowered(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     return lowered
 
 
-def _fit_annotations(fields: list[tuple[Field, list[Any]]]) -> bool:
-    return all(field.check.fits_all(values) for field, values in fields if field.check)
+def _fit_annotations(fields: list[tuple[Field, list[Any]]], checks: Mapping[str, Check]) -> bool:
+    return all(checks[field.name].fits_all(values) for field, values in fields if field.name in checks)
 
 
 def _joined(containers: Iterable[Iterable[Any]]) -> list[Any]:

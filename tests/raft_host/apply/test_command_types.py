@@ -166,7 +166,7 @@ def takes_parsed(command: Item): ...
         (takes_buffer, bytearray(b"a")),
         (functools.partial(takes_state, {}), Item(1)),
         (takes_parsed, {"price": 1}),
-        (takes_strings, {"price": 1}),  # As for an actor's message, only the class counts.
+        (takes_strings, {"price": "1"}),
         ([].append, 1),
     ],
     ids=["buffer", "partial", "decorated", "generic", "built-in"],
@@ -239,7 +239,7 @@ CHANGES = {
 @pytest.mark.parametrize(("old", "value", "new"), CHANGES.values(), ids=CHANGES)
 def test_a_changed_type_is_an_error_only_for_the_decoder_of_strict_commands(old, value, new):
     data = codec_of(old).encode(old(value))
-    with pytest.raises(SerializationError, match=r"Holder\.value is declared as"):
+    with pytest.raises(SerializationError, match="in 'value' does not match the field's current type"):
         codec_of(new).decode_checked(data)
     assert codec_of(new).decode(data).value == value
 
@@ -272,7 +272,7 @@ async def test_a_replay_halts_at_a_command_that_its_class_no_longer_fits(tmp_pat
         assert await system.append_command(old("de"))
     system, machine = member(new)
     async with system:
-        with pytest.raises(StorageError, match=r"Holder\.value is declared as tuple"):
+        with pytest.raises(StorageError, match="the str in 'value' does not match the field's current type"):
             await system.wait_ready(BOUND)
         assert machine.commands == ["before"]
     system, machine = member(old)
