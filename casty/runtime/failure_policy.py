@@ -22,6 +22,7 @@ from casty.errors import (
     NotExecutedError,
     ProtocolError,
     ResultLostError,
+    SerializationError,
     StorageError,
     WaitTimeoutError,
 )
@@ -95,14 +96,17 @@ An actor must not run on after those. An actor that was not found counts as unav
 
 
 def _is_failed_call(exc: BaseException) -> bool:
-    """Return whether `exc` only says that calls have failed, so that an actor may run on after it (ACTOR-20).
+    """Return whether `exc` only says that calls have failed, so that an actor may run on (ACTOR-20)."""
+    return all(issubclass(type(error), FAILED_CALL_ERRORS) or _is_refusal(error) for error in leaves_of(exc))
 
-    That includes the refusal by a member whose apply callback has halted, because its actors keep running.
-    """
-    return all(
-        issubclass(type(error), FAILED_CALL_ERRORS) or (type(error) is StorageError and error.effect == "no")
-        for error in leaves_of(exc)
-    )
+
+def _is_refusal(error: BaseException) -> bool:
+    """Return whether a node has refused a call that may well be right, and may succeed after a deploy."""
+    if issubclass(type(error), SerializationError):
+        # A value that cannot even be encoded is a bug of the actor, and no deploy of other nodes will help.
+        return cast("SerializationError", error).is_refusal
+    # The apply callback of this member has halted, but its actors keep running.
+    return type(error) is StorageError and error.effect == "no"
 
 
 def rejection_in(exc: BaseException) -> ApplicationError | None:

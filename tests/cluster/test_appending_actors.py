@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -16,6 +17,7 @@ from casty import (
     ActorRef,
     ActorStoppedError,
     ActorSystem,
+    ActorUnavailableError,
     ApplicationError,
     ApplyError,
     CommitUncertainError,
@@ -227,3 +229,72 @@ async def test_a_test_can_fake_the_log_of_a_local_system(monkeypatch: pytest.Mon
         monkeypatch.setattr(system, "append_command", append_command, raising=False)
         await (await system.spawn(Desk)).ask("12A")
     append_command.assert_awaited_once_with("12A", forward=True, timeout=1)
+
+
+@dataclass(frozen=True)
+class OldPost:
+    text: str
+
+
+@dataclass(frozen=True)
+class NewPost:
+    text: str
+    reply_to: str | None = None
+
+
+@dataclass(frozen=True)
+class Poll:
+    pass
+
+
+class Reader(Actor[object]):
+    async def receive(self, msg: object, ctx: Context[object]) -> None:
+        ctx.reply(None)
+
+
+class Poster(Actor[str]):
+    """Makes a call that the old version refuses, or one with a value that cannot be sent."""
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        post = NewPost("hello", reply_to="m1")
+        values = {"new field": post, "new class": Poll(), "bug": object()}
+        if msg == "append":
+            await ctx.system.append_command(post, forward=True)
+        else:
+            await ctx.system.ref("reader", Reader, node="n2").ask(values[msg])
+        ctx.reply("posted")
+
+
+async def old_version(system: DistributedActorSystem) -> None:
+    system.register_type(OldPost, "chat.Post")
+    system.set_apply_callback(lambda command: None)
+    await system.spawn(Reader, name="reader")
+
+
+async def new_version(system: DistributedActorSystem) -> None:
+    system.register_type(NewPost, "chat.Post")
+    system.register_type(Poll, "chat.Poll")
+    system.set_apply_callback(lambda command: None)
+    await system.spawn(Reader, name="reader")
+    await system.spawn(Poster, name="poster")
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("failing_actors")
+async def test_an_actor_survives_refusals_during_a_deploy_but_not_its_own_bug(cluster: Cluster) -> None:
+    """[ACTOR-20]"""
+    poster = (await cluster.start(3, old_version)).ref("poster", Poster, node="n1")
+    await cluster.restart("n1", new_version)
+    refusals = {"append": "not all members can read", "new field": "reply_to", "new class": "UnknownTypeError"}
+    for message, text in refusals.items():
+        with pytest.raises(ActorFailedError, match=text):
+            await poster.ask(message)
+    await cluster.restart("n2", new_version)
+    await cluster.restart("n3", new_version)
+    for message in refusals:
+        assert await poster.ask(message) == "posted"
+
+    with pytest.raises(ActorFailedError, match="cannot send"):
+        await poster.ask("bug")
+    with pytest.raises(ActorUnavailableError):
+        await poster.ask("append")
