@@ -137,7 +137,7 @@ class Table[K, V](MutableMapping[K, V]):
         return f"<Table with {len(self):,} rows>"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a Table cannot be copied with copy or pickle; use Table(table) or dict(table)")
+        raise TypeError("a Table cannot be copied with copy or pickle; use Table(deepcopy(dict(table)))")
 
 
 state_of: Final[Callable[[Table[Any, Any]], TableState[Any, Any]]] = attrgetter("_state")

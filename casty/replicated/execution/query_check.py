@@ -170,5 +170,5 @@ def _changed(actor_class: ActorClass, name: str) -> RuntimeError:
     attribute = f"{actor_class.kind.__qualname__}.{actor_class.stored_names.in_code(name)}"
     return RuntimeError(
         f"a query cannot change {attribute}, because it is read-only; subclass Request instead, "
-        "or work on a copy"
+        "or work on a copy made with copy.deepcopy()"
     )

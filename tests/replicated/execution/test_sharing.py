@@ -138,7 +138,10 @@ async def test_a_row_can_share_an_object_with_itself(world):
             lambda self, ctx: self.rows.update(a=(self.spare,)),
             "self.spare and a row of self.rows hold the same",
         ),
-        (lambda self, ctx: self.rows.update(dict.fromkeys("ab", Cart())), "each row is saved separately"),
+        (
+            lambda self, ctx: self.rows.update(dict.fromkeys("ab", Cart())),
+            "separately; store a copy made with copy.deepcopy",
+        ),
         (lambda self, ctx: setattr(self, "other", self.rows), "hold the same Table"),
     ],
 )
