@@ -7,6 +7,7 @@ in the application's packages, but a client must not be able to pick, say, the c
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import Final
 
 from casty.errors import UnknownTypeError
@@ -54,10 +55,10 @@ class Declarations:
         """Return whether clients may send instances of `cls`."""
         name = module_of(cls), qualname_of(cls)  # a peer chose the class, so its metaclass must not run
         if name not in self._names:
-            self._follow_declarations()
+            self.follow_declarations()
         return name in self._names
 
-    def _follow_declarations(self) -> None:
+    def follow_declarations(self) -> None:
         """Extend the classes that clients may send with their subclasses and annotated types, transitively.
 
         Subclasses are looked up again on every call, because more may have been imported. Those of general
@@ -76,3 +77,12 @@ class Declarations:
             subclasses: list[type] = type.__subclasses__(cls)
             for subclass in subclasses:
                 self.add(subclass)
+
+
+def evaluate_annotations(classes: Iterable[type]) -> None:
+    """Evaluate every annotation that `Declarations` would read for `classes`, completing its lazy imports."""
+    # The node's own instance reads each class only once, and would miss a name that is not defined yet.
+    declarations = Declarations()
+    for cls in classes:
+        declarations.add(cls)
+    declarations.follow_declarations()

@@ -74,10 +74,10 @@ class Relocations:
         """Return the wire names of the error classes that could have moved.
 
         Casty's `DuplicateError` cannot, and must not be mistaken for an application's class of that name.
+        Any lazy class that is not loaded may be an error.
         """
-        return list(
-            dict.fromkeys(self._types.error_name(cls) for cls in error_classes() if cls is not DuplicateError)
-        )
+        loaded = [self._types.error_name(cls) for cls in error_classes() if cls is not DuplicateError]
+        return list(dict.fromkeys([*loaded, *sorted(self._types.lazy.unloaded_classes())]))
 
     def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
         """Return the wire names in `names` that could refer to the class `name` after a move.
@@ -106,14 +106,19 @@ class Relocations:
         return None
 
     def is_imported(self, name: str) -> bool:
-        """Return whether this node has imported the class. A live value then means that very class."""
-        return is_loaded(name)
+        """Return whether this node has imported the class. A live value then means that very class.
+
+        A lazy import counts, even if it is not complete.
+        """
+        return is_loaded(name) or self._types.lazy.is_unloaded(name)
 
     def class_for(self, name: str, error: UnknownTypeError) -> str:
         """Return the current wire name of a moved class, whose normal lookup failed with `error`.
 
         Raises `UnknownTypeError` unless there is exactly one candidate.
         """
+        if self._types.is_trusted_and_unloaded(name):
+            raise error  # the class is still in its module, whose import has failed
         new_name = self.new_name(name)
         if new_name is not None:
             return new_name
@@ -132,7 +137,9 @@ class Relocations:
 
     def follow_error(self, value: Any) -> None:
         """Update the class name in an encoded application error if the class has moved (VALUE-9)."""
-        if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
+        if not (is_array(value) and value and type(value[0]) is str):
+            return
+        if self._types.error_named(value[0]) is None and not self._types.lazy.is_unloaded(value[0]):
             found = self.find_candidates(value[0], self._movable_errors())
             if len(found) == 1:
                 value[0] = found[0]
@@ -184,7 +191,7 @@ class MemberRelocations(Relocations):
         return package_of(name) in self._simulated_packages
 
     def is_imported(self, name: str) -> bool:
-        return is_loaded(name) and not self.is_simulated(name)
+        return super().is_imported(name) and not self.is_simulated(name)
 
 
 class MessageRelocations(Relocations):
@@ -192,7 +199,7 @@ class MessageRelocations(Relocations):
 
     def class_for(self, name: str, error: UnknownTypeError) -> str:
         # A class that is loaded here under its own name has not moved. It is merely not trusted.
-        if qualname_in(name) not in self._types.names() or is_loaded(name):
+        if qualname_in(name) not in self._types.names() or self.is_imported(name):
             raise error
         return super().class_for(name, error)
 

@@ -20,6 +20,7 @@ from typing import Self
 from casty.errors import SerializationError, UnknownTypeError
 from casty.node.type_warnings import TypeWarnings
 from casty.replicated.api.jobs import TypeTest
+from casty.serialization.application_errors import without_imports
 from casty.serialization.dataclass_codec import DataclassCodec, EnumCodec
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import ActorRelocations, Groups, MemberRelocations
@@ -63,10 +64,13 @@ class Codecs:
         # `TypeFilter` lets a client put any untrusted class in a field that this version lacks, because a newer
         # version may declare it. The rule for plain classes must therefore not apply there.
         member_codec = partial(
-            new_codec, relocations=self.member_relocations, find_in_unknown_field=types.codec_named
+            new_codec, relocations=self.member_relocations, find_in_unknown_field=types.loaded_codec_named
         )
         self.messages = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.STATE)
         """The codec for messages, and for the outcomes and progress of jobs."""
+        self._requests = member_codec(MemberTypes(types, self._find_in_request), CodecMode.STATE)
+        """Reads the messages that a client may have written, whose errors must not complete a lazy import."""
+        self.messages.decode_limited = self._requests.decode_limited
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
         """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
@@ -76,6 +80,7 @@ class Codecs:
         """Return a copy with which another thread can encode and decode a job's progress."""
         clone = copy(self)
         clone.messages = self.messages.clone()
+        clone._requests = self._requests.clone()
         clone._moved = self._moved.clone()
         return clone
 
@@ -99,7 +104,7 @@ class Codecs:
             return codec.decode_request(data) if is_request else codec.decode(data)
 
         try:
-            value = decode(self.messages)
+            value = decode(self._requests if is_request else self.messages)
         except UnknownTypeError:
             raise
         except SerializationError:
@@ -135,6 +140,9 @@ class Codecs:
             self.warnings.accepted_after_sending(name)
         return codec
 
+    def _find_in_request(self, name: str) -> DataclassCodec | EnumCodec:
+        return without_imports(self._find_and_warn(name))
+
     def _find_in_job(self, name: str) -> DataclassCodec | EnumCodec:
         if self._types.is_outside_setup(name):
             name = self.actor_relocations.new_name(name) or name
@@ -146,4 +154,4 @@ class Codecs:
             # A client may have written a declared class, and must not reach an undeclared one through it.
             if new_name and (self._types.is_declared(new_name) or not self._types.is_declared(name)):
                 name = new_name
-        return self.find_from_member(name)
+        return without_imports(self.find_from_member(name))
