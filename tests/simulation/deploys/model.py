@@ -13,7 +13,7 @@ from collections.abc import Collection, Container
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from tests.simulation.deploys.application import Version
+from tests.simulation.deploys.application import Label, Version
 
 CONNECT_SECONDS: Final = 2.0
 """The time after its start from which a member counts as connected to the others."""
@@ -57,6 +57,8 @@ class Member:
     """The addresses of the actors whose records its compatibility check has decoded."""
     work: Counter[str] = field(default_factory=Counter[str])
     """The number of transactions, jobs, distributed actors and singletons that it has run."""
+    labels: list[Label] = field(default_factory=list[Label])
+    """The state of its apply callback."""
 
 
 class Model:
