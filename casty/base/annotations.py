@@ -74,11 +74,10 @@ def qualified_hints_of(typed_dict: type) -> dict[str, object]:
     """Return the resolvable type hints of a `TypedDict`, with their qualifiers, such as `NotRequired`."""
     hints: dict[str, object] = {}
     scope = _scope_of(typed_dict)
-    # A quoted annotation of a `TypedDict` is evaluated in its module, which lacks the type parameters.
-    parameters = {parameter.__name__: parameter for parameter in typed_dict.__type_params__}
     for name, annotation in annotations_of(typed_dict).items():
         with suppress(Exception):
-            hints[name] = _resolve(annotation, scope, parameters, include_extras=True)
+            # For a quoted annotation of a `TypedDict`, Python replaces the globals, but keeps the locals.
+            hints[name] = _resolve(annotation, scope, scope, include_extras=True)
     return hints
 
 

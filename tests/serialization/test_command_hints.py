@@ -60,7 +60,7 @@ class Scores(TypedDict, extra_items=int):
 
 class Page[T](TypedDict):
     items: "list[T]"
-    next: NotRequired["Page[T]"]
+    next: "NotRequired['Page[T]']"
 
 
 class Labeled[T](Page[int]):
