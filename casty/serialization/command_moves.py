@@ -119,6 +119,8 @@ class _CommandRelocations(Relocations):
         return self._new_names[name]
 
     def _new_name(self, name: str, error: UnknownTypeError) -> str:
+        if self._types.is_trusted_and_unloaded(name):
+            raise error  # the class is still in its module, whose import has failed
         if self._advertised is None:
             self._advertised = self._types.common_types().keys()
         new_name = names_for_reader(self._command, self._advertised)(name)

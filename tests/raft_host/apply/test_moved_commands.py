@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import make_dataclass
+from dataclasses import astuple, make_dataclass
 from enum import Enum
 from importlib import import_module
 
 import pytest
 
 from casty import SerializationError
+from casty.raft.types import Configuration, NodeId, ServerId
+from casty.raft_host.members.schemas import MemberSchemas
 from casty.serialization.command_moves import CommandCodec
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
@@ -99,9 +101,15 @@ def test_a_command_that_lists_no_collisions_needs_the_old_name(shape):
 def test_the_leader_foresees_which_members_follow_a_move():
     new = created("events")
     data = codec_of(new).encode(new(1))
+    schemas = MemberSchemas(lambda: Schema.of([CALLBACK, FOLLOWS_MOVES], {"shop.events:Created": new}))
+    member = ServerId(NodeId("n2"), bytes(16))
+    schemas.follow(Configuration(bytes(16), (member,)))
     types = {"shop.orders:Created": created("orders")}
-    assert Schema.of([CALLBACK, FOLLOWS_MOVES], types).first_unreadable(data) is None
-    assert Schema.of([CALLBACK], types).first_unreadable(data) == ("shop.events:Created", "no such type")
+    schemas.learn(member, Schema.of([CALLBACK, FOLLOWS_MOVES], types), 1)
+    schemas.check_value(data)
+    schemas.learn(member, Schema.of([CALLBACK], types), 2)
+    with pytest.raises(SerializationError, match="n2: no such type"):
+        schemas.check_value(data)
 
 
 CHAT = """
@@ -110,7 +118,7 @@ from chat.{module} import Post
 posts = []
 
 def apply(command: Post) -> None:
-    posts.append(command.text)
+    posts.append(command)
 
 def setup(system):
     system.set_apply_callback(apply)
@@ -118,25 +126,46 @@ def setup(system):
 POST = "from dataclasses import dataclass\n@dataclass(frozen=True)\nclass Post:\n    text: str\n"
 
 
+def version(folder, module, text=POST):
+    (folder / "chat").mkdir(parents=True)
+    (folder / "chat" / "__init__.py").write_text(CHAT.format(module=module))
+    (folder / "chat" / f"{module}.py").write_text(text)
+    return Version(folder, "chat:setup")
+
+
+async def post(system):
+    await system.append_command(import_module("chat").Post(system.node_id), forward=True)
+
+
+async def read(system):
+    await system.read_barrier()
+    return [astuple(each) for each in import_module("chat").posts]
+
+
 @pytest.mark.extended
 async def test_every_member_appends_while_a_deploy_moves_the_class(tmp_path):
-    def version(module):
-        (tmp_path / module / "chat").mkdir(parents=True)
-        (tmp_path / module / "chat" / "__init__.py").write_text(CHAT.format(module=module))
-        (tmp_path / module / "chat" / f"{module}.py").write_text(POST)
-        return Version(tmp_path / module, "chat:setup")
-
-    async def post(system):
-        await system.append_command(import_module("chat").Post(system.node_id), forward=True)
-
-    async def read(system):
-        await system.read_barrier()
-        return import_module("chat").posts
-
-    cluster, new, nodes = Cluster(), version("commands"), ["n1", "n2", "n3"]
-    await cluster.start(3, version("history"))
+    cluster, new, nodes = Cluster(), version(tmp_path / "new", "commands"), ["n1", "n2", "n3"]
+    await cluster.start(3, version(tmp_path / "old", "history"))
     for upgraded in nodes:
         await cluster.restart(upgraded, new)
         for node in nodes:
             await cluster.run_on(node, post)
-    assert [await cluster.run_on(node, read) for node in nodes] == [nodes * 3] * 3
+    for node in nodes:
+        assert await cluster.run_on(node, read) == [("n1",), ("n2",), ("n3",)] * 3
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
+async def test_a_forwarded_command_keeps_its_senders_fields(tmp_path, leader):
+    """[COMMIT-12] If an old leader dropped the new field, `migrate` would replace the sender's value."""
+    migrate = "    @staticmethod\n    def migrate(stored): return {'language': 'de'} | stored\n"
+    cluster = Cluster()
+    system = await cluster.start(3, version(tmp_path / "old", "model"))
+    await cluster.restart(
+        "n1", version(tmp_path / "new", "model", f"{POST}    language: str = 'en'\n{migrate}")
+    )
+    await system.transfer_leadership(leader)
+    await cluster.run_on("n1", post)
+    await cluster.run_on("n3", post)
+    assert await cluster.run_on("n1", read) == [("n1", "en"), ("n3", "de")]
+    assert await cluster.run_on("n2", read) == [("n1",), ("n3",)]

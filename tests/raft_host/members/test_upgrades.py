@@ -213,7 +213,7 @@ async def test_member_halts_at_a_command_from_a_newer_version_and_reports_both_s
         old = node(rest[0], **durable(tmp_path)(0))
         with_ledger(old, OLD)
         async with old:
-            with pytest.raises(StorageError, match="'amount', 'note' in the command, but 'amount' on this"):
+            with pytest.raises(StorageError, match="fields 'amount', 'note', and the class has 'amount'"):
                 await within(old.wait_ready())
         await append(rest, "tea")
 
