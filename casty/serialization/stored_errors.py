@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, get_origin
 from casty.base.annotations import annotations_of, hints_of
 from casty.base.text import shown
 from casty.errors import ApplicationError, UnknownTypeError
-from casty.serialization.application_errors import ORIGINAL
+from casty.serialization.application_errors import ORIGINAL, without_imports
 from casty.serialization.dataclass_codec import DataclassCodec
 from casty.serialization.defaults import constant_defaults
 from casty.serialization.field_types import mismatched_fields
@@ -59,6 +59,8 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
     """
     marks = fields.pop(LOOSE, None)
     loose = marks if is_array(marks) else []
+    if ORIGINAL in loose:  # a client or worker chose the name, which must not make a member run a module
+        codec = without_imports(codec)
     error: Any = build_stored(codec, fields, (), (), None)
     name, text, arguments, attributes = fields["value"]
     if ORIGINAL in vars(error):

@@ -9,6 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 
 from casty import ActorFailedError, ApplicationError, SerializationError
@@ -283,6 +284,22 @@ async def test_a_caller_completes_its_own_lazy_imports(cluster: Cluster, release
     outsider = await start_with_outsider(cluster, release())
     await ask(cluster, "add")
     assert await cluster.run_on(outsider, call) == "Item"
+
+
+@pytest.mark.extended
+async def test_a_clients_error_that_was_stored_without_a_mark_runs_no_lazy_module(
+    cluster: Cluster, release: Release
+) -> None:
+    """[VALUE-2] Casty 2.0 stores the error of a client like this, if it lacks the class."""
+    fields = {"value": ["shop.pdf:RenderError", "no paper", [], {}], "$loose": ["$original"]}
+    stored = msgpack.packb(msgpack.ExtType(1, msgpack.packb(["casty:Error", fields])))
+
+    async def read(system: Any) -> type:
+        return type(system.decode_state(system.encode_state(None)[:-1] + stored))
+
+    await cluster.start(1, release())
+    assert await cluster.run_on("n1", read) is ApplicationError
+    assert not await has_loaded(cluster, "shop.pdf")
 
 
 @pytest.mark.extended
