@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Flag
 from functools import partial
 from itertools import compress
-from operator import itemgetter, length_hint, not_
+from operator import itemgetter, length_hint, ne, not_
 from typing import Any, Final
 
 from casty.base import _protocol as p
 from casty.serialization.command_fields import allowed_violations, command_checks
-from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec
+from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec, may_differ
 from casty.serialization.expansion import ExtensionBuilder
 from casty.serialization.field_types import Check, field_checks
 from casty.serialization.fields import Field, describe, is_mutable, may_have_other_attributes
@@ -242,10 +242,11 @@ class ColumnWriter:
         """Lower one field of many records, and mark the rows that have its default (COMMIT-8)."""
         default = field.default
         kind = type(default)
-        flags = (
-            [] if default is ABSENT else [type(value) is kind and bool(value == default) for value in values]
-        )
         data = field.packed_default
+        differs = may_differ if data is None else ne  # `!=` raises if the value holds a numpy array
+        flags = (
+            [] if default is ABSENT else [type(each) is kind and not differs(each, default) for each in values]
+        )
         if data is None and any(flags):
             # Equal values can have different bytes, as 0.0 and -0.0 do, but a column has only one default.
             packed = [self._encoder.pack_default(value, depth) for value in compress(values, flags)]

@@ -31,5 +31,5 @@ class CopyingActorSystem(ActorSystem):
         (True, False)
     """
 
-    def _copier(self) -> Callable[[Any], Any]:
+    def _copier(self) -> Callable[..., Any]:
         return partial(copy_value, keep=ActorRef)

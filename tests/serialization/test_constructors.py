@@ -11,9 +11,10 @@ from uuid import uuid4
 import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
-from casty import SerializationError
+from casty import Actor, SerializationError
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
+from casty.testing import CopyingActorSystem
 
 unchanging_modes = pytest.mark.parametrize("mode", [CodecMode.REPLY, CodecMode.COMMAND, CodecMode.STATE])
 
@@ -137,6 +138,30 @@ def test_a_named_tuples_constructor_judges_only_a_new_message():
     assert codec_with(Positive, CodecMode.STATE).decode(data) == (-1,)
     with pytest.raises(SerializationError, match="left is negative"):
         codec_with(Positive, CodecMode.STATE).decode_live(data)
+
+
+@dataclass
+class Short:
+    text: str
+
+    def __post_init__(self):
+        if len(self.text) > 2:
+            raise ValueError("the text is too long")
+
+
+async def test_a_copying_system_judges_messages_but_not_replies():
+    old = Short("")
+    old.text = "long"
+
+    class Archive(Actor[object]):
+        async def receive(self, msg, ctx):
+            ctx.reply(old)
+
+    async with CopyingActorSystem() as system:
+        archive = await system.spawn(Archive)
+        assert await archive.ask("get") == old
+        with pytest.raises(SerializationError, match="too long"):
+            await archive.ask(old)
 
 
 def test_only_the_reply_of_a_non_member_is_judged():
