@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from casty.actor import Receiver
+from casty.base.subclasses import subclasses_of
 from casty.base.text import shown
 from casty.errors import UnknownTypeError
 from casty.network.connection import Connection
@@ -254,7 +255,7 @@ def _parse_report(report: bytes) -> Mapping[str, list[Group]] | None:
 
 def _subclasses(base: type) -> Iterator[type]:
     """Yield the direct and indirect subclasses of `base`, except those defined inside a function."""
-    subclasses: Iterable[type] = type.__subclasses__(base)
+    subclasses: Iterable[type] = subclasses_of(base)
     for cls in subclasses:
         if not is_local(cls):
             yield cls
