@@ -114,7 +114,7 @@ async def simulated(folder: Path, providers: Providers) -> AsyncIterator[Simulat
 
 
 def test_each_row_has_a_test() -> None:
-    assert list(CLAIMS) == list(ROWS)
+    assert CLAIMS.keys() == ROWS.keys()
 
 
 @pytest.mark.extended
