@@ -1,6 +1,6 @@
 """Undo what a constructor changes inside the values that it is given, such as a list that it sorts in place.
 
-Deep copies would cost many times as much as decoding the values. A savepoint only notes what each container
+Deep copies would cost many times as much as decoding the values. A savepoint only records what each container
 and record holds. It treats all values of one class together, so that its loops run in C.
 """
 
@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain, repeat
-from operator import attrgetter, eq
+from operator import attrgetter, eq, is_not
 from typing import Any, Final
 
 from casty.serialization.constructors import has_plain_attributes
@@ -20,78 +19,113 @@ from casty.serialization.records import is_model, is_record, record_fields
 
 _SCALARS: Final[frozenset[type]] = frozenset({type(None), bool, float, str, bytes, *ENCODERS})
 
+type _Group = tuple[Any, list[Any]]
+"""A class, and some of its instances."""
+type _Columns = list[list[Any]]
+type _Recorder = Callable[[Savepoint, list[Any]], _Columns]
+"""Adds values of one class to a savepoint, and returns their contents in any number of lists."""
+
 
 class Savepoint:
-    """Notes the contents of some values, at any depth, so that `roll_back` can put them back."""
+    """Records the contents of some values, at any depth, so that `roll_back` can put them back."""
 
     def __init__(self, values: Iterable[object]) -> None:
         self.is_complete = True
         """False if a value holds a mutable object that is neither a standard container nor a plain record."""
-        self._undo: list[Callable[[], object]] = []
+        self.undo: list[Callable[[], object]] = []
         seen: set[int] = set()
         pending = _by_class([*values])
         while pending:
             kind, group = pending.pop()
-            inner = [each for column in self._note(kind, group) for each in _by_class(column)]
+            inner: list[_Group] = []
+            for column in _recorder_for(kind)(self, group):
+                inner += _by_class(column)
             if not inner:
                 continue
             # The result of `migrate` may contain itself, and a state may reach one object by many paths.
-            new = {key: value for key, value in zip(map(id, group), group, strict=True) if key not in seen}
-            if len(new) == len(group):
-                seen.update(new)
+            ids = set(map(id, group))
+            if len(ids) == len(group) and seen.isdisjoint(ids):
+                seen |= ids
                 pending += inner
-            elif new:
+            elif new := {id(value): value for value in group if id(value) not in seen}:
                 pending.append((kind, [*new.values()]))
 
     def roll_back(self) -> None:
-        for undo in self._undo:
+        for undo in self.undo:
             undo()
-
-    def _note(self, kind: Any, group: list[Any]) -> list[list[Any]]:
-        """Note the contents of some values of one class, and return them in any number of lists."""
-        if issubclass(kind, (tuple, frozenset)):
-            return [_joined(group)]
-        if issubclass(kind, (list, deque)):
-            contents = list(map(list[Any], group))
-            self._undo.append(partial(_refill, group, group[0].__class__.extend, contents))
-            return [_joined(contents)]
-        if issubclass(kind, set):
-            sets = list(map(set[Any], group))
-            self._undo.append(partial(_restore_sets, group, sets))
-            return [_joined(sets)]
-        if issubclass(kind, dict):
-            maps = list(map(dict[Any, Any], group))
-            self._undo.append(partial(_refill, group, dict[Any, Any].update, maps))
-            return [_joined(maps), _joined(map(dict[Any, Any].values, maps))]
-        if kind is frozendict:
-            return [_joined(group), _joined(each.values() for each in group)]
-        if is_model(kind):
-            return [list(map(vars, group)), list(map(attrgetter("__pydantic_extra__"), group))]
-        if (names := _plain_fields(kind)) is not None:
-            with suppress(AttributeError):  # a field with `init=False` may not be set
-                columns = [list(map(attrgetter(name), group)) for name in names]
-                self._undo += [partial(_assign, group, *each) for each in zip(names, columns, strict=True)]
-                return columns
-        # An object that is hashed by its value, such as an enum member, a ref or a path, cannot change.
-        if is_record(kind) or kind.__hash__ in (None, object.__hash__):
-            self.is_complete = False
-        return []
 
 
 @lru_cache(1024)
-def _plain_fields(cls: type) -> tuple[str, ...] | None:
-    """Return the field names of a dataclass, or None for another class, or if a field is a property."""
-    if not is_record(cls):
-        return None
-    names = tuple(field.name for field in record_fields(cls))
-    return names if has_plain_attributes(cls, names) else None
+def _recorder_for(cls: Any) -> _Recorder:
+    """Return the function that adds values of one class to a savepoint."""
+    for kinds, recorder in _CONTAINERS:
+        if issubclass(cls, kinds):
+            return recorder
+    if is_model(cls):
+        return _record_models
+    if is_record(cls):
+        names = tuple(field.name for field in record_fields(cls))
+        return partial(_record_fields, names) if has_plain_attributes(cls, names) else _give_up
+    # An object that is hashed by its value, such as an enum member, a ref or a path, cannot change.
+    return _give_up if cls.__hash__ in (None, object.__hash__) else lambda savepoint, group: []
 
 
-def _by_class(values: list[Any]) -> list[tuple[type[Any], list[Any]]]:
+def _record_sequences(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    contents = list(map(list, group))
+    savepoint.undo.append(partial(_refill, group, group[0].__class__.extend, contents))
+    return [_joined(contents)]
+
+
+def _record_sets(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    contents = list(map(set, group))
+    savepoint.undo.append(partial(_restore_sets, group, contents))
+    return [_joined(contents)]
+
+
+def _record_dicts(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    contents = list(map(dict, group))
+    savepoint.undo.append(partial(_refill, group, dict[Any, Any].update, contents))
+    return _keys_and_values(savepoint, contents)
+
+
+def _keys_and_values(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    return [_joined(group), _joined(map(group[0].__class__.values, group))]
+
+
+def _record_models(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    return [list(map(vars, group)), list(map(attrgetter("__pydantic_extra__"), group))]
+
+
+def _record_fields(names: tuple[str, ...], savepoint: Savepoint, group: list[Any]) -> _Columns:
+    try:
+        columns = [list(map(attrgetter(name), group)) for name in names]
+    except AttributeError:  # a field with `init=False` may not be set
+        return _give_up(savepoint, group)
+    savepoint.undo.append(partial(_restore_fields, group, names, columns))
+    return columns
+
+
+def _give_up(savepoint: Savepoint, group: list[Any]) -> _Columns:
+    savepoint.is_complete = False
+    return []
+
+
+_CONTAINERS: Final[list[tuple[Any, _Recorder]]] = [
+    ((list, deque), _record_sequences),
+    (set, _record_sets),
+    (dict, _record_dicts),
+    ((tuple, frozenset), lambda savepoint, group: [_joined(group)]),
+    (frozendict, _keys_and_values),
+]
+
+
+def _by_class(values: list[Any]) -> list[_Group]:
     """Group values by their class, and leave out the scalars."""
     kinds: set[type[Any]] = set(map(type, values))
+    if kinds <= _SCALARS:
+        return []
     if len(kinds) == 1:
-        return [(kind, values) for kind in kinds - _SCALARS]
+        return [(kinds.pop(), values)]
     return [(kind, [value for value in values if type(value) is kind]) for kind in kinds - _SCALARS]
 
 
@@ -99,8 +133,11 @@ def _joined(containers: Iterable[Iterable[Any]]) -> list[Any]:
     return list(chain.from_iterable(containers))
 
 
-def _assign(records: list[Any], name: str, values: list[Any]) -> None:
-    any(map(object.__setattr__, records, repeat(name), values))
+def _restore_fields(records: list[Any], names: tuple[str, ...], columns: _Columns) -> None:
+    for name, values in zip(names, columns, strict=True):
+        # Reading is quicker than assigning, and a constructor rarely changes another record.
+        if any(map(is_not, map(attrgetter(name), records), values, strict=True)):
+            any(map(object.__setattr__, records, repeat(name), values))
 
 
 def _refill(containers: list[Any], add_all: Callable[[Any, Any], object], contents: list[Any]) -> None:
