@@ -195,7 +195,7 @@ class Theme:
     style: Style = field(default_factory=Style)
 
 
-class Settings(BaseModel):
+class Preferences(BaseModel):
     languages: list[str] = Field(default_factory=lambda: ["en"])
 
 
@@ -228,7 +228,7 @@ def with_new_field(factory, mode):
 
 
 @pytest.mark.parametrize("mode", [CodecMode.COMMAND, CodecMode.STATE])
-@pytest.mark.parametrize("factory", [Style, Theme, Settings, frozendict, list[int], lambda: {"a": [1]}])
+@pytest.mark.parametrize("factory", [Style, Theme, Preferences, frozendict, list[int], lambda: {"a": [1]}])
 def test_a_constant_factory_fills_in_a_new_field(mode, factory):
     """[COMMIT-6] Each record gets its own default."""
     first, second = with_new_field(factory, mode)
