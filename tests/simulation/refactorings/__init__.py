@@ -2,4 +2,5 @@
 
 `program` describes one version of a program and builds its modules. `generator` draws an old and a new version.
 `model` predicts what one version must read from another's data, and `run` compares that with a real cluster.
+`log` does the same for log commands and snapshots.
 """

@@ -25,6 +25,14 @@ from tests.simulation.refactorings.program import (
 
 OPTIONAL: Hint = ("union", "str", "None")
 
+WEIGHTS = {
+    "add a field with a default": 3,
+    "add a field with a factory": 3,
+    "move a class": 3,
+    "tighten validation": 4,
+}
+"""The relative frequency of the most common edits of real programs. Any other change has the weight 1."""
+
 type Classes = dict[int, Class]
 type Change = tuple[str, int, Callable[[], object]]
 """A refactoring: its description, the number of the class or part that it changes, and a function to run."""
@@ -50,7 +58,8 @@ class ProgramGenerator:
         for _ in range(rng.choice((1, 1, 2, 3, 6))):
             possible = [change for change in self._changes() if change[1] not in changed]
             # Renaming a change can reorder this list, and so alter what every seed generates.
-            what = rng.choice(sorted({change[0] for change in possible}))
+            kinds = sorted({change[0] for change in possible})
+            what = rng.choices(kinds, [WEIGHTS.get(kind, 1) for kind in kinds])[0]
             _, number, apply = rng.choice([change for change in possible if change[0] == what])
             apply()
             changed.add(number)
@@ -82,12 +91,19 @@ class ProgramGenerator:
         if owner.kind in ENUMS:
             size = rng.randint(0, 2) if owner.kind == "Flag" else 1
             return Members(hint, frozenset(rng.sample(list(owner.parts), size)))
+        n = n or self.draw_n(owner)
         fields = {number: self._field(program, part, n) for number, part in sorted(owner.parts.items())}
         return Instance(hint, tuple(fields.items()))
 
-    def _field(self, program: Program, part: Part, n: int | None) -> object:
+    def draw_n(self, owner: Class) -> int:
+        """Draw a new value for a record's field `n`. The rule of another version may reject it."""
+        if self.rng.random() < 0.5:
+            next(self.numbers)
+        return next(filter(owner.accepts, self.numbers))
+
+    def _field(self, program: Program, part: Part, n: int) -> object:
         if part.name == "n":
-            return n or next(self.numbers)
+            return n
         has_default = not isinstance(part.default, Default) and self.rng.random() < 0.5
         return part.default if has_default else self.value(program, part.hint)
 
@@ -99,6 +115,7 @@ class ProgramGenerator:
             values = ["auto()"] * 3 if rng.random() < 0.6 else ["1", "2", "4"]
             self._add(kind, [Part(self._name("M"), default=value) for value in values])
         self._add("NamedTuple", [Part("n"), Part(self._name("f"), self._key())], "key")
+        self._add(rng.choice(RECORDS), [Part(self._name("f"), default=next(self.numbers))], "style")
         for _ in range(2):
             number = self._add_record(rng.choice(RECORDS))
         if rng.random() < 0.3:
@@ -170,6 +187,15 @@ class ProgramGenerator:
             return Part(name, "UUID", Default.VARIES)
         return Part(name, *self._constant()) if chance < 0.55 else Part(name, self._hint(before))
 
+    def _field_with_factory(self) -> Part:
+        """Draw a field whose default factory is a record class, or a function that builds a literal."""
+        name = self._name("f")
+        if self.rng.random() < 0.5:
+            return Part(name, ("pair", "int", "str"), (next(self.numbers), "en"), has_factory=True)
+        style = self.old.number_of("style")
+        defaults = tuple((number, part.default) for number, part in self.classes[style].parts.items())
+        return Part(name, style, Instance(style, defaults), has_factory=True)
+
     def _attribute(self, container: str | None = None) -> Part:
         container = container or self.rng.choice(("", "", "", "list", "dict", "Counter", "Table"))
         name = self._name("a")
@@ -192,7 +218,7 @@ class ProgramGenerator:
                 yield from self._changes_of_enum(number, each)
             elif each.role == "state":
                 yield from self._changes_of_actor(each)
-            elif each.kind in RECORDS:
+            elif each.kind in RECORDS and each.role != "style":
                 yield from self._changes_of_record(number, each)
 
     def _changes_of_class(self, number: int, each: Class) -> Iterator[Change]:
@@ -228,6 +254,13 @@ class ProgramGenerator:
         fresh = next(self.numbers)
         added = self._new_field(each.kind, number)
         yield "add a field", fresh, lambda: self._shuffle(each, {fresh: added})
+        with_default = Part(self._name("f"), default=next(self.numbers))
+        yield "add a field with a default", fresh, lambda: self._shuffle(each, {fresh: with_default})
+        if each.role != "key":
+            with_factory = self._field_with_factory()
+            yield "add a field with a factory", fresh, lambda: self._shuffle(each, {fresh: with_factory})
+        if each.kind != "NamedTuple":
+            yield "tighten validation", -number, partial(setattr, each, "has_rule", True)
         yield "reorder fields", -number, lambda: self._shuffle(each, {})
         may_be_tuple = each.role != "job" and all(
             part.default != Default.VARIES for part in each.parts.values()

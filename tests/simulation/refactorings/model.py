@@ -9,7 +9,17 @@ from __future__ import annotations
 from typing import Final, NamedTuple, cast
 from unittest.mock import ANY
 
-from tests.simulation.refactorings.program import ENUMS, FILLED, Default, Hint, Instance, Members, Part, Program
+from tests.simulation.refactorings.program import (
+    ENUMS,
+    FILLED,
+    Class,
+    Default,
+    Hint,
+    Instance,
+    Members,
+    Part,
+    Program,
+)
 
 UNREADABLE: Final = "<cannot be read>"
 """A placeholder for a value that the reader cannot represent. No real value equals it."""
@@ -37,8 +47,8 @@ type Row = tuple[object, object]
 class Reading:
     """A prediction of what the program version `reader` gets when it decodes values that another version wrote.
 
-    `kind` is "stored", "message" or "reply". After `read`, `is_possible` says whether that version can
-    represent the values, and `is_promised` whether the manual guarantees that it reads them.
+    `kind` is "stored", "command", "message" or "reply". After `read`, `is_possible` says whether that version
+    can represent the values, and `is_promised` whether the manual guarantees that it reads them.
     """
 
     def __init__(self, reader: Program, kind: str = "stored") -> None:
@@ -46,6 +56,10 @@ class Reading:
         self.kind = kind
         self.is_promised = True
         self.is_possible = True
+        self.has_same_fields = True
+        """Whether both versions give the records that were read the same stored field names and rules."""
+        self.has_mistyped_model = False
+        """Whether `migrate` has given a live pydantic model a field that its validation may reject."""
 
     def read(self, written: Written) -> object:
         """Predict the value that this program version decodes from `written`, which another version encoded."""
@@ -91,7 +105,8 @@ class Reading:
         has_collision = any(
             each.name == mine.name and n != number for one in versions for n, each in one.items()
         )
-        self.is_promised &= theirs.name == mine.name and (theirs.module == mine.module or not has_collision)
+        may_move = not has_collision and not (self.kind == "command" and mine.kind == "Flag")
+        self.is_promised &= theirs.name == mine.name and (theirs.module == mine.module or may_move)
         return True
 
     def _compare_names(self, number: int, theirs: Part, mine: Part) -> None:
@@ -102,7 +117,13 @@ class Reading:
         mine = self.reader.classes[instance.number].parts
         stored = dict(instance.fields)
         unknown = stored.keys() - mine.keys() - self.reader.remedied
-        self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
+        owner = self.reader.classes[instance.number]
+        self.has_same_fields &= _signature(owner) == _signature(writer.classes[instance.number])
+        is_valid = all(owner.accepts(cast("int", stored[n])) for n, part in theirs.items() if part.name == "n")
+        if self.kind == "message" and not is_valid:
+            return self._unreadable()
+        if self.kind != "command":
+            self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
         if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
             return self._unreadable()  # a client stores nothing, so it may ignore fields
         for number in stored.keys() - mine.keys():  # `migrate` gets the value of a removed field, too
@@ -122,14 +143,17 @@ class Reading:
         return Instance(instance.number, tuple(fields.items()))
 
     def _missing(self, number: int, part: Part) -> object:
+        is_stored = self.kind in ("stored", "command")
+        if number in self.reader.remedied and part.is_filled_by_migrate:
+            if part.hint != "int" and not is_stored:
+                # `FILLED` does not have the field's type, which pydantic checks in a live value.
+                owners = (each.kind for each in self.reader.classes.values() if number in each.parts)
+                self.has_mistyped_model |= "BaseModel" in owners
+                self.is_promised &= self.kind != "reply" and not self.has_mistyped_model
+            return FILLED
         if not isinstance(part.default, Default):
             return part.default
-        if number in self.reader.remedied:
-            # pydantic validates replies and messages, and `FILLED` need not have the field's type.
-            owners = (each.kind for each in self.reader.classes.values() if number in each.parts)
-            self.is_promised &= self.kind == "stored" or (self.kind != "reply" and "BaseModel" not in owners)
-            return FILLED
-        return ANY if part.default is Default.VARIES and self.kind != "stored" else self._unreadable()
+        return ANY if part.default is Default.VARIES and not is_stored else self._unreadable()
 
     # ------------------------------------------------------------------------------------ the state of an actor
 
@@ -182,6 +206,10 @@ class Reading:
 
     def _row(self, row: Written) -> Row:
         return cast("Row", self.read(row))
+
+
+def _signature(record: Class) -> object:
+    return {part.stored_name for part in record.parts.values()}, record.has_rule
 
 
 def may_collide(part: Part) -> bool:

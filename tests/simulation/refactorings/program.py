@@ -18,7 +18,7 @@ MODULES: Final = ("shop", "shop.orders", "shop.billing", "shop.model")
 RECORDS: Final = ("dataclass", "NamedTuple", "BaseModel")
 ENUMS: Final = ("Enum", "IntEnum", "Flag")
 FILLED: Final = -1
-"""The value that `migrate` supplies for a new field or attribute without a constant default."""
+"""The value that `migrate` supplies for a new field or attribute, if its `is_filled_by_migrate` is true."""
 
 _IMPORTS: Final = """\
 import datetime
@@ -27,11 +27,17 @@ from dataclasses import dataclass, field
 from enum import Enum, Flag, IntEnum, auto
 from typing import NamedTuple
 from uuid import UUID, uuid4
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 from casty import ApplicationError, Done, Failed, Job, ReplicatedActor, Table, stored_as
 from tests.simulation.refactorings.steps import Look, Stepper
 import shop
 """
+
+_RULE: Final = "    if self.n % 2: raise ValueError('n is odd')"
+_RULES: Final = {
+    "dataclass": ("def __post_init__(self):", _RULE),
+    "BaseModel": ("@model_validator(mode='after')", "def check(self):", _RULE, "    return self"),
+}
 
 type Hint = str | int | tuple[str, Hint, Hint]
 """A type annotation: a scalar type's name, a class's number, or "pair" or "union" followed by two hints."""
@@ -74,6 +80,13 @@ class Part:
     key: Hint = "int"
     stored_as: str = ""
     """The former name that the part keeps with `casty.stored_as`, if any."""
+    has_factory: bool = False
+    """Whether a field gets its constant default from a `default_factory`."""
+
+    @property
+    def is_filled_by_migrate(self) -> bool:
+        """Whether the remedy for adding this part supplies `FILLED`, which takes precedence over a default."""
+        return isinstance(self.default, Default) or type(self.default) is int
 
     @property
     def stored_name(self) -> str:
@@ -95,9 +108,17 @@ class Class:
     """One of RECORDS or ENUMS, "ApplicationError" or "actor"."""
     parts: dict[int, Part]
     role: str = ""
-    """The class's use, if special: "message", "job", "key", "error", or the actors "state" and "inbox"."""
+    """The class's use, if special: "message", "job", "key", "error", "style", "state" or "inbox".
+
+    The last two are actors. The class "style" has only constant defaults, and serves as a default factory.
+    """
     drops_unknown_names: bool = False
     """Whether the class has a leftover `migrate` that drops all names that the class does not declare."""
+    has_rule: bool = False
+
+    def accepts(self, n: int) -> bool:
+        """Return whether the class's validation rule, if it has one, accepts this value of the field `n`."""
+        return not self.has_rule or self.kind == "NamedTuple" or n % 2 == 0
 
 
 @dataclass(eq=False)
@@ -253,6 +274,8 @@ class Program:
         else:
             for part in sorted(parts, key=lambda part: part.default is not Default.NONE):
                 yield f"{part.name}: {self._hint(part.hint)}{self._default(owner, part)}"
+            if owner.has_rule and owner.kind != "NamedTuple":
+                yield from _RULES[owner.kind]
 
     def _initial(self, part: Part) -> str:
         if part.container == "Table":
@@ -262,9 +285,17 @@ class Program:
         return "uuid4()" if part.default is Default.VARIES else self.expression(part.default)
 
     def _default(self, owner: Class, part: Part) -> str:
+        if part.default is Default.NONE:
+            return ""
         if part.default is Default.VARIES:
-            return f" = {'Field' if owner.kind == 'BaseModel' else 'field'}(default_factory=uuid4)"
-        return "" if part.default is Default.NONE else f" = {self.expression(part.default)}"
+            factory = "uuid4"
+        elif not part.has_factory or owner.kind == "NamedTuple":
+            return f" = {self.expression(part.default)}"
+        elif isinstance(part.default, Instance):
+            factory = self._hint(part.default.number)
+        else:
+            factory = f"lambda: {self.expression(part.default)}"
+        return f" = {'Field' if owner.kind == 'BaseModel' else 'field'}(default_factory={factory})"
 
     def _migrate(self, owner: Class, before: dict[int, Part]) -> Iterator[str]:
         lines: list[str] = []
@@ -273,7 +304,7 @@ class Program:
             new = owner.parts.get(number)
             if old and new:
                 lines.append(f"if {old.name!r} in stored: stored[{new.name!r}] = stored.pop({old.name!r})")
-            elif new and isinstance(new.default, Default):
+            elif new and new.is_filled_by_migrate:
                 lines.append(f"stored.setdefault({new.name!r}, {FILLED})")
             elif old and owner.kind != "actor":
                 lines.append(f"stored.pop({old.name!r}, None)")
