@@ -18,7 +18,13 @@ from casty.serialization.command_fields import allowed_violations, command_check
 from casty.serialization.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, EnumCodec, may_differ
 from casty.serialization.expansion import ExtensionBuilder
 from casty.serialization.field_types import Check, field_checks
-from casty.serialization.fields import Field, describe, is_mutable, may_have_other_attributes
+from casty.serialization.fields import (
+    Field,
+    describe,
+    describe_in_command,
+    is_mutable,
+    may_have_other_attributes,
+)
 from casty.serialization.keys import TEXTS
 from casty.serialization.lowering import Lowering
 from casty.serialization.packing import extension
@@ -216,7 +222,7 @@ class ColumnWriter:
         parts = codec.columns_of(items)
         if parts is None:
             return None
-        fields = list(zip(describe(codec), parts, strict=True))
+        fields = list(zip((describe_in_command if encoder.is_command else describe)(codec), parts, strict=True))
         if encoder.is_stored and not _fit_annotations(fields, field_checks(codec)):
             return None
         if not codec.round_trips:

@@ -11,6 +11,7 @@ from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from casty.base._protocol import EXT_SET, EXT_TUPLE, OPTIONAL_BYTES_MAX
+from casty.serialization.constructors import strings_in
 from casty.serialization.dataclass_codec import ABSENT, DataclassCodec, cached_in_codec
 from casty.serialization.field_types import Check, field_checks
 from casty.serialization.packing import extension, pack
@@ -64,6 +65,21 @@ def describe(codec: DataclassCodec) -> tuple[Field, ...]:
             checks.get(name),
         )
         for name in codec.keys
+    )
+
+
+@cached_in_codec
+def describe_in_command(codec: DataclassCodec) -> tuple[Field, ...]:
+    """Like `describe`, but a field that the class's `migrate` names is never optional.
+
+    A member that lacks the field would skip it. After its upgrade, `migrate` would put another value into its
+    snapshot than the other members have read in the log.
+    """
+    code = getattr(getattr(codec.cls, "migrate", None), "__code__", None)
+    named = set(strings_in(code))
+    return tuple(
+        field._replace(default=ABSENT, packed_default=None) if field.stored_name in named else field
+        for field in describe(codec)
     )
 
 
