@@ -10,7 +10,7 @@ as `list`, `str.join` and unpacking, calls `__iter__` on a subclass.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from copy import deepcopy
 from itertools import chain, filterfalse
 from typing import Any, Final, Self, override
@@ -53,30 +53,77 @@ class OrderedFrozenSet(frozenset[Any]):
 class OrderedSet(set[Any]):
     """A set that iterates in the order in which its elements were given. Later ones follow in any order.
 
-    The set itself decides what it contains, so the methods that change it need not know about the order.
+    Whatever removes an element must remove it from the order too, or it would stand for an equal successor.
     """
 
     __slots__ = ("_last_to_first",)
 
     def __init__(self, elements: Iterable[Any] = (), /) -> None:
         # Only the last key of a dict can be removed in constant time, which `pop` needs.
-        self._last_to_first = dict.fromkeys(reversed([*elements]))
+        self._last_to_first = dict.fromkeys(reversed(dict.fromkeys(elements)))
         super().__init__(self._last_to_first)
 
     @override
     def __iter__(self) -> Iterator[Any]:
-        remaining = filter(self.__contains__, reversed(self._last_to_first))
         added = filterfalse(self._last_to_first.__contains__, super().__iter__())
-        return chain(remaining, added)
+        return chain(reversed(self._last_to_first), added)
 
     @override
     def pop(self) -> Any:
-        while self._last_to_first:
-            element, _ = self._last_to_first.popitem()
-            if element in self:
-                self.remove(element)
-                return element
-        return super().pop()
+        if not self._last_to_first:
+            return super().pop()
+        element, _ = self._last_to_first.popitem()
+        super().remove(element)
+        return element
+
+    @override
+    def remove(self, element: Any, /) -> None:
+        super().remove(element)
+        self.discard(element)
+
+    @override
+    def discard(self, element: Any, /) -> None:
+        super().discard(element)
+        key: Any = element
+        self._last_to_first.pop(frozenset(key) if isinstance(element, set) else key, None)
+
+    @override
+    def clear(self) -> None:
+        super().clear()
+        self._last_to_first.clear()
+
+    @override
+    def difference_update(self, *others: Iterable[Any]) -> None:
+        for element in [*chain(*others)]:
+            self.discard(element)
+
+    @override
+    def symmetric_difference_update(self, other: Iterable[Any], /) -> None:
+        elements = set(other)
+        super().symmetric_difference_update(elements)
+        for element in elements:
+            self._last_to_first.pop(element, None)
+
+    @override
+    def intersection_update(self, *others: Iterable[Any]) -> None:
+        super().intersection_update(*others)
+        kept = {element: element for element in super().__iter__()}  # these may come from `others`
+        self._last_to_first = {kept[element]: None for element in self._last_to_first if element in kept}
+
+    @override
+    def __isub__(self, other: Set[Any], /) -> Self:
+        self.difference_update(other)
+        return self
+
+    @override
+    def __ixor__(self, other: Set[Any], /) -> Self:
+        self.symmetric_difference_update(other)
+        return self
+
+    @override
+    def __iand__(self, other: Set[Any], /) -> Self:
+        self.intersection_update(other)
+        return self
 
     @override
     def copy(self) -> Self:

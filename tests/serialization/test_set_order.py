@@ -133,3 +133,26 @@ def test_decoded_set_is_checked_like_an_ordinary_one():
     letters.add(object())
     with pytest.raises(SerializationError, match=r"Box\.value\[2\]"):
         logged(Box(letters))
+
+
+@pytest.mark.parametrize(
+    "remove",
+    [
+        lambda seats, seat: seats.remove(seat),
+        lambda seats, seat: seats.discard(seat),
+        lambda seats, seat: seats.clear(),
+        lambda seats, seat: seats.difference_update([seat]),
+        lambda seats, seat: seats.symmetric_difference_update([seat]),
+        lambda seats, seat: seats.intersection_update([Seat(2, "old")]),
+        lambda seats, seat: seats.__isub__({seat}),
+        lambda seats, seat: seats.__ixor__({seat}),
+        lambda seats, seat: seats.__iand__({Seat(2, "old")}),
+    ],
+)
+def test_a_set_yields_the_element_that_has_replaced_an_equal_one(remove):
+    seats = logged({Seat(1, "old"), Seat(2, "old")})
+    remove(seats, Seat(1, "any"))
+    seats.add(Seat(1, "new"))
+    assert [seat.note for seat in seats if seat.number == 1] == ["new"]
+    popped = [seats.pop() for _ in range(len(seats))]
+    assert [seat.note for seat in popped if seat.number == 1] == ["new"]
