@@ -86,6 +86,8 @@ class LazyImports:
         """Every name that has been seen in a lazy import. Those of attributes look like those of modules."""
         self._failures: dict[str, str] = {}
         """Why importing a module has failed. A second attempt would run its side effects for every message."""
+        self._digests: tuple[set[str], dict[str, str]] = set(), {}
+        """The lazy modules that `placeholders` last found, and their digests. Each registration asks again."""
         self._unloaded = _Unloaded(None, set(), set(), set(), {})
 
     def unloaded_classes(self) -> Collection[str]:
@@ -156,9 +158,13 @@ class LazyImports:
             certain |= found
             pending += found
         placeholders: dict[str, type] = {}
+        if lazy != self._digests[0]:
+            self._digests = lazy, {}
+        digests = self._digests[1]
         for module in lazy - certain:
             if names := self._classes_in([module]):
-                placeholders |= dict.fromkeys(names, _placeholder(self._digest(module, trusted)))
+                digests[module] = digests.get(module) or self._digest(module, trusted)
+                placeholders |= dict.fromkeys(names, _placeholder(digests[module]))
         return placeholders
 
     def complete(self, name: str) -> None:

@@ -81,6 +81,7 @@ class Codecs:
         clone = copy(self)
         clone.messages = self.messages.clone()
         clone._requests = self._requests.clone()
+        clone.messages.decode_limited = clone._requests.decode_limited
         clone._moved = self._moved.clone()
         return clone
 
