@@ -258,3 +258,36 @@ def test_a_value_that_cannot_be_compared_with_its_default_is_sent(count):
     types.register(Array, "shop:Array", encode=lambda array: 0, decode=lambda value: Array())
     codec = ValueCodec(types)
     assert isinstance(codec.decode(codec.encode([cls(Style(Array()))] * count))[0].style.bold, Array)
+
+
+@unchanging_modes
+@pytest.mark.parametrize("is_field", [False, True])
+def test_a_default_never_stands_in_for_what_a_refusing_constructor_computes(mode, is_field):
+    def hook(self):
+        if len(self.content) > self.LIMIT:
+            raise ValueError("too many prices")
+        self.total = sum(self.content)
+
+    fields = ["content", *([("total", int, field(init=False, default=0))] if is_field else [])]
+    namespace = {"__post_init__": hook, "LIMIT": 2} | ({} if is_field else {"total": 0})
+    old, new = thing(), make_dataclass("Thing", fields, namespace=namespace)
+    writer, reader = codec_with(old, mode), codec_with(new, mode)
+    assert reader.decode(writer.encode(old([10, 10]))).total == 20
+    with pytest.raises(SerializationError, match=r"too many prices.*'total'.*cached_property"):
+        reader.decode(writer.encode(old([10, 10, 10])))
+
+
+@pytest.mark.parametrize("count", [1, 8])
+def test_a_member_cannot_skip_a_field_of_a_command_that_migrate_would_set_differently(count):
+    """[COMMIT-8]"""
+
+    def migrate(stored):
+        return {"currency": "EUR"} | stored
+
+    fields = ["content", ("currency", str, "USD"), ("note", str, "")]
+    new = make_dataclass("Thing", fields, namespace={"migrate": staticmethod(migrate)})
+    data = codec_with(new, CodecMode.COMMAND).encode([new(at) for at in range(count)])
+    with pytest.raises(SerializationError, match="no field 'currency'"):
+        codec_with(thing(), CodecMode.COMMAND).decode(data)
+    without_note = codec_with(make_dataclass("Thing", fields[:2]), CodecMode.COMMAND)
+    assert [each.currency for each in without_note.decode(data)] == ["USD"] * count

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import re
 import threading
@@ -81,6 +82,11 @@ class Cart:
         self._locks = [threading.Lock()]
         self._log = logging.getLogger("cart")
         self._pattern = re.compile(self.owner)
+        self._paid = threading.Event()
+        self._weight = float("nan")
+        self._receipt = io.StringIO()
+        self._describe = self.__repr__
+        self._discount = lambda: len(self.owner)
 
     @cached_property
     def _greeting(self):
@@ -95,8 +101,10 @@ class Cart:
         lambda cart: cart._prices.append(30),
         lambda cart: cart._lines.prices.append(30),
         lambda cart: setattr(cart, "_total", 30),
+        lambda cart: cart._receipt.write("30"),
+        lambda cart: setattr(cart, "_discount", lambda: 30),
     ],
-    ids=["in a list", "in another object", "a new attribute"],
+    ids=["in a list", "in another object", "a new attribute", "in a buffer", "another function"],
 )
 def test_private_attribute_is_refused_unless_the_receiver_recomputes_it(mode, count, change):
     """[VALUE-8] Locks, loggers and a cached property hold no data, so they do not stop a value."""
