@@ -70,6 +70,8 @@ class Platform:
     """Randomness for unique ids and other choices that must not depend on `seed`."""
     seed: int | None = None
     """Seed that makes election timeouts and retry delays reproducible (spec LAUNCH-1)."""
+    application_hash: int | None = None
+    """The hash of the code that this process runs, or None until a node has needed it."""
 
     def time(self) -> float:
         """Return the Unix time in seconds. It can jump, so do not use it to measure intervals."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from casty.base import _protocol as p
@@ -24,7 +25,7 @@ from casty.serialization.records import COLLISIONS
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import ActorRelocations, Relocations
 from casty.serialization.value_codec import CodecMode, ValueCodec
-from casty.serialization.views import CommandTypes
+from casty.serialization.views import CommandTypes, MemberTypes
 from casty.serialization.wire_names import qualname_in
 
 _CONTAINERS: Final = frozenset(
@@ -37,7 +38,7 @@ class CommandCodec:
 
     def __init__(self, types: TypeRegistry, new_codec: Callable[..., ValueCodec]) -> None:
         self._types = types
-        self._relocations = _CommandRelocations(types)
+        self._relocations = _CommandRelocations(types, types.common_types)
         self._collisions: list[str] | None = None
         """The wire names that collide on this node, or None as long as no command has held a class."""
         self._codec = new_codec(
@@ -75,6 +76,15 @@ class CommandCodec:
             self._find_collisions()
 
 
+def decoder_for_non_member(
+    types: TypeRegistry, new_codec: Callable[..., ValueCodec]
+) -> Callable[[bytes], object]:
+    """Return the function with which a client or a non-member node decodes the commands that it watches."""
+    relocations = _CommandRelocations(types, lambda: [*chain.from_iterable(types.names().values())])
+    codec = new_codec(MemberTypes(types), CodecMode.COMMAND, relocations=relocations)
+    return partial(relocations.during, codec.decode_checked)
+
+
 def names_for_reader(command: bytes, names: Collection[str]) -> Callable[[str], str]:
     """Return a function that gives the name under which a member with the types `names` reads each class."""
     return partial(_current_name, names, _collisions_in(command))
@@ -92,10 +102,11 @@ def _alike(name: str, names: Iterable[str]) -> list[str]:
 
 
 class _CommandRelocations(Relocations):
-    """Resolves the moved classes in the command that is being decoded."""
+    """Resolves the moved classes in the command that is being decoded. `list_names` returns the candidates."""
 
-    def __init__(self, types: TypeRegistry) -> None:
+    def __init__(self, types: TypeRegistry, list_names: Callable[[], Collection[str]]) -> None:
         super().__init__(types, lambda name: ())
+        self._list_names = list_names
         self._command = b""
         self._new_names: dict[str, str] = {}
         """The result for each class in the command, which may have thousands of its instances."""
@@ -122,7 +133,7 @@ class _CommandRelocations(Relocations):
         if self._types.is_trusted_and_unloaded(name):
             raise error  # the class is still in its module, whose import has failed
         if self._advertised is None:
-            self._advertised = self._types.common_types().keys()
+            self._advertised = self._list_names()
         new_name = names_for_reader(self._command, self._advertised)(name)
         if new_name != name:
             return new_name

@@ -98,6 +98,10 @@ class LazyImports:
         """Return False if every trusted lazy module is loaded."""
         return bool(self._current().modules)
 
+    def hash_unloaded(self) -> bytes:
+        """Return bytes that change if the source of a trusted lazy module that is not loaded is edited."""
+        return b"".join(self._outline(module).digest for module in sorted(self._current().modules))
+
     def is_unloaded(self, name: str) -> bool:
         """Return whether a wire name denotes a lazy class, trusted or not, whose module is not loaded."""
         module = name.partition(":")[0]

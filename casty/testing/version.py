@@ -84,6 +84,7 @@ class Version:
                 f"node {system.node_id} already runs a version; to deploy {self!r}, pass it to cluster.restart"
             )
         self._isolate(process.imports)
+        process.application_hash = None
         module = import_module(self._module)
         if not self._function:
             return None

@@ -1,4 +1,4 @@
-"""Hashes the Python files of all loaded modules, any of which an index method may depend on (ACTOR-96).
+"""Hashes the Python files of all loaded modules, on which an index method or the apply callback may depend.
 
 Libraries count too, since an upgrade may change how one normalizes a key. Python's own modules and Casty's do
 not, so that upgrading them causes no extra check.
@@ -13,10 +13,25 @@ from types import ModuleType
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
+from casty.base import platform
 from casty.replicated.upgrades.source_code import read_file
+from casty.serialization.registry import TypeRegistry
 
 # A program may have thousands of modules, and many classes with an index.
 _digests: Final = WeakKeyDictionary[ModuleType, bytes]()
+
+
+def hash_application(types: TypeRegistry) -> int:
+    """Return a hash of this process's code, including what it imports lazily, as of the first call (ACTOR-139).
+
+    Members with equal hashes have the same apply callback. A later hash could describe files that a deploy has
+    put in the place of the running code.
+    """
+    process = platform.current()
+    if process.application_hash is None:
+        digest = hashlib.blake2b(hash_loaded_modules() + types.lazy.hash_unloaded(), digest_size=7).digest()
+        process.application_hash = int.from_bytes(digest)
+    return process.application_hash
 
 
 def hash_loaded_modules() -> bytes:

@@ -91,6 +91,7 @@ class Process(Platform):
 
     has_watchdog = False
     has_signals = False
+    application_hash: int | None = 0  # all processes run the test's code, unless they get a `Version`
 
     def __init__(self, host: Host) -> None:
         self.host = host
