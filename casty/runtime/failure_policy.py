@@ -105,7 +105,16 @@ def _is_refusal(error: BaseException) -> bool:
     if issubclass(type(error), SerializationError):
         # A value that cannot even be encoded is a bug of the actor, and no deploy of other nodes will help.
         return cast("SerializationError", error).is_refusal
-    # The apply callback of this member has halted, but its actors keep running.
+    return is_due_to_halt(error)  # the actors of a halted member keep running
+
+
+def is_due_to_halt(error: BaseException) -> bool:
+    """Return whether a call has failed because this member's apply callback has halted (ACTOR-138).
+
+    The halt has logged the callback's traceback. Repeating it for each failed call would flood the log.
+    """
+    if type(error) is CommitUncertainError:
+        return error.effect == "yes" and error.__cause__ is not None
     return type(error) is StorageError and error.effect == "no"
 
 

@@ -216,6 +216,23 @@ async def test_an_actor_survives_its_calls_to_a_halted_log(cluster: Cluster) -> 
     assert await desk.ask("count") == 3
 
 
+@pytest.mark.parametrize("supervision", [None, Restart(times=10)])
+async def test_a_halt_logs_one_traceback_however_many_calls_fail(
+    cluster: Cluster, supervision: Restart | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def setup(system: DistributedActorSystem) -> None:
+        system.set_apply_callback(book)
+        await system.spawn(Desk, name="desk", supervision=supervision)
+
+    desk = (await cluster.start(1, setup)).ref("desk", Desk, node="n1")
+    for message in ("bug", "free", "read"):
+        with pytest.raises(ActorFailedError, match="KeyError"):
+            await desk.ask(message)
+    await desk.ask("count")
+    assert caplog.text.count("failed in receive") == 3
+    assert caplog.text.count("Traceback") == caplog.text.count("raise KeyError(seat)") == 1
+
+
 @pytest.mark.parametrize("name", ["append_command", "read_barrier", "is_leader", "leader_id"])
 async def test_a_local_system_explains_that_it_has_no_log(name: str) -> None:
     async with ActorSystem() as system:
