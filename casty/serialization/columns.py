@@ -119,7 +119,7 @@ class ColumnWriter:
             encoder.spend(len(items) + size)
             return ["values", items]
         column = None
-        if len(items) >= ROWS_MIN and depth <= SHALLOW_LEVELS:
+        if len(items) >= ROWS_MIN and depth <= SHALLOW_LEVELS and not self._has_shared(items):
             if len(kinds) > 1:
                 column = self._union(items, kinds, depth, records)
             else:
@@ -127,6 +127,10 @@ class ColumnWriter:
                 write = self._writers.get(kinds.pop())
                 column = write and write(items, depth, records)
         return column or ["values", encoder.lower_each(items, depth)]
+
+    def _has_shared(self, items: list[Any]) -> bool:
+        shared = self._encoder.shared
+        return bool(shared) and not shared.keys().isdisjoint(map(id, items))
 
     def _union(self, items: list[Any], kinds: set[type], depth: int, records: int) -> Column | None:
         """Lower values of several classes, in one column for each class and one for all scalars."""
@@ -246,7 +250,7 @@ class ColumnWriter:
 
     def _field(self, field: Field, values: list[Any], depth: int, records: int) -> list[object]:
         """Lower one field of many records, and mark the rows that have its default (COMMIT-8)."""
-        default = field.default
+        default = ABSENT if self._has_shared(values) else field.default
         kind = type(default)
         data = field.packed_default
         differs = may_differ if data is None else ne  # `!=` raises if the value holds a numpy array

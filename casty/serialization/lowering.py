@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
 type Lower = Callable[[Any, int], object]
@@ -22,6 +22,7 @@ class Lowering(Protocol):
     to_try: set[type]
     mutables: deque[object]
     models: deque[object]
+    shared: Mapping[int, object]
 
     def meet(self, value: object) -> None: ...
     def lower_new(self, value: object, depth: int) -> object: ...

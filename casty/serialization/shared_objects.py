@@ -26,12 +26,17 @@ def repetitions(objects: list[object]) -> int:
     return len(objects) - len(set(map(id, objects)))
 
 
+def has_converted(objects: list[object]) -> bool:
+    """Return whether some object is of a class that was registered with `encode` and `decode`."""
+    return not all(cls in _CONTAINERS or is_record(cls) for cls in set(map(type, objects)))
+
+
 def splits_an_object(codec: ValueCodec, encoded: Iterable[bytes], original: list[object]) -> bool:
     """Return whether decoding these results of `encode_sharing` would make two of an `original` object.
 
     Only a registered class can do that, because its `decode` function may copy what it is given.
     """
-    if all(cls in _CONTAINERS or is_record(cls) for cls in set(map(type, original))):
+    if not has_converted(original):
         return False
     objects: dict[int, object] = {}
     decoded: list[object] = []

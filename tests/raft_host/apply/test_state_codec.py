@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import enum
+import itertools
 import json
 import sys
 import types
@@ -84,6 +85,71 @@ def test_an_object_under_two_keys_comes_back_as_one_object():
     state = restored({"all": items, "by amount": {item.amount: item for item in items}, "equal": Item(3)})
     assert state["by amount"][3] is state["all"][3]
     assert state["equal"] is not state["all"][3]
+
+
+def dependent_items(count, cls=Item):
+    items = []
+    for amount in range(count):
+        items.append(cls(amount, parts=items[-2:]))
+    return items
+
+
+@dataclass(eq=False)
+class CheckedItem:
+    amount: int
+    parts: list[CheckedItem]
+
+    def __post_init__(self):
+        assert self.amount >= 0
+
+
+@pytest.mark.parametrize("cls", [Item, CheckedItem])
+@pytest.mark.parametrize("step", [1, -1])
+def test_each_of_many_objects_that_hold_each_other_is_written_once(cls, step):
+    data = knowing(cls).encode_state(dependent_items(300, cls)[::step])
+    items = knowing(cls).decode_state(data)[::step]
+    assert [item.amount for item in items] == [*range(300)]
+    assert all(item.parts[-1] is before for before, item in itertools.pairwise(items))
+    assert len(data) < 300 * 200
+
+
+def test_objects_that_hold_each_other_can_be_migrated():
+    def migrate(stored):
+        return {"note": str(stored["amount"])} | stored
+
+    fields = ["amount", "unit", "parts", "note"]
+    new = make_dataclass("Item", fields, namespace={"migrate": staticmethod(migrate)})
+    data = knowing(Item, "shop:Item").encode_state(dependent_items(40))
+    reader = knowing(new, "shop:Item")
+    reader.register_type(Unit)
+    items = reader.decode_state(data)
+    assert [item.note for item in items] == [*map(str, range(40))]
+    assert items[-1].parts[-1] is items[-2]
+
+
+@pytest.mark.parametrize("team", [[*map(str, range(300))], (*range(300),), frozenset(range(300)), ([],)])
+def test_an_object_that_many_others_hold_is_written_once(team):
+    data = knowing().encode_state({number: {"team": team} for number in range(3000)})
+    users = knowing().decode_state(data)
+    assert users[0]["team"] == team
+    assert len({id(user["team"]) for user in users.values()}) == 1
+    assert len(data) < 40_000
+
+
+def test_shared_objects_may_be_keys_elements_and_defaults():
+    nodes = [CheckedItem(amount, ()) for amount in range(50)]
+    rows = [Item(amount) for amount in range(8)]
+    state = [dict(zip(nodes, reversed(nodes), strict=True)), {*nodes}, rows, rows[3].parts]
+    following, every, rows, parts = restored(state)
+    assert {*following} == {*following.values()} == every
+    assert [row.parts is parts for row in rows] == [amount == 3 for amount in range(8)]
+
+
+def test_a_snapshot_that_repeats_its_shared_objects_stays_readable():
+    """Casty 2.0 wrote `[shared, shared]` like this."""
+    first, second = knowing().decode_state(bytes.fromhex("c101000000019092d61492009101d61492009101"))
+    assert first is second
+    assert first == [1]
 
 
 def test_an_object_that_a_decode_function_would_copy_is_refused():
