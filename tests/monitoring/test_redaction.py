@@ -126,6 +126,19 @@ async def test_the_page_shows_the_exception_of_a_halted_member_as_text(tmp_path:
             await expect(page.locator("#alerts")).to_contain_text("--skip-entries")
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_page_keeps_a_long_reason_out_of_its_badge_and_wraps_it(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await halt(system, "k" * 1000)
+        async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
+            await page.set_viewport_size({"width": 400, "height": 800})
+            await expect(page.locator("#health")).to_have_text("not ready: it cannot apply the log")
+            await expect(page.locator("#alerts")).to_contain_text("k" * 1000)
+            assert await page.evaluate("document.documentElement.scrollWidth") <= 400
+
+
 def test_redaction_hides_text_in_unknown_status_fields() -> None:
     status: Any = {"node": "n1", "new": [{"node": KEY, "count": 1, "error": ""}]}
     assert dict(redact_status(status)) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
