@@ -33,11 +33,11 @@ class Model:
         return next((number for number, (was, _) in outcomes if was != self.is_accepted[number]), None)
 
 
-def find_violations(history: History, version: Version, sole_voter_commands: set[int]) -> Iterator[str]:
+def find_violations(history: History, version: Version, final_answers: set[int]) -> Iterator[str]:
     model = Model(history, version)
     for bank in history.banks:
         yield from _check_served(model, bank)
-        yield from _check_answers(model, bank, sole_voter_commands)
+        yield from _check_answers(model, bank, final_answers)
         for state in bank.restored:
             if not model.includes(state):
                 yield f"{bank} restored a snapshot with {state} instead of {model.states[state.last]}"
@@ -60,13 +60,13 @@ def _check_served(model: Model, bank: Bank) -> Iterator[str]:
             return
 
 
-def _check_answers(model: Model, bank: Bank, sole_voter_commands: set[int]) -> Iterator[str]:
-    """An answer holds, unless other members have overruled the member that gave it."""
+def _check_answers(model: Model, bank: Bank, final_answers: set[int]) -> Iterator[str]:
+    """An answer holds, unless it is not final and other members have overruled the member that gave it."""
     difference = model.first_difference(bank)
     for number, answer in bank.answers.items():
         if (number in model.positions) == (answer == "not appended"):
             yield f"{bank} answered {answer!r} to command {number}, which the log contradicts"
         elif answer in ("accepted", "rejected") and model.is_accepted[number] != (answer == "accepted"):
             is_overruled = difference is not None and model.positions[difference] <= model.positions[number]
-            if not is_overruled or number in sole_voter_commands:
+            if not is_overruled or number in final_answers:
                 yield f"{bank} answered {answer!r} to command {number}, which had the other outcome in the end"
