@@ -19,6 +19,7 @@ Each module imports only from the rows above it:
     object_storage, bucket, calls  access to a bucket or a directory, and running it in threads
     read_ahead                     downloads several objects at a time
     clock_jumps                    records when the cluster's clock is ahead, which misdates changes
+    stamps                         the time and the version of the apply callback's commands; pure
     chains                         the names and file formats of chains
     folders                        looks into a chain's folder, and logs any damage
     probe                          tests that a bucket can hold an archive

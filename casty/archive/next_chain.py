@@ -95,7 +95,8 @@ class NextChain:
     async def _upload(self, listing: Listing, lineage: str, newest_time: int) -> None:
         snapshot = await self._take_snapshot()
         number = platform.current().random.getrandbits(32)
-        time = decisions.time_of_new_chain(self._clock.now(), self._store.time, newest_time)
+        last_change = max(self._store.time, self._host.applier.sessions.time)
+        time = decisions.time_of_new_chain(self._clock.now(), last_change, newest_time)
         chain = chains.new_chain(time, snapshot.configuration.cluster_id.hex(), lineage, number)
         self._host.snapshots.backups[number] = snapshot
         self.backup_index = snapshot.last_included_index

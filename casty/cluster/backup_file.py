@@ -10,21 +10,23 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple, NoReturn, Protocol
 
-from casty.archive import chains, coverage
+from casty.archive import chains, coverage, stamps
 from casty.archive.bucket import Bucket
 from casty.archive.restore import Position, Replay
+from casty.archive.stamps import LogStamp
 from casty.base import native
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.text import in_units
 from casty.errors import UnusableStorageError
 from casty.raft.types import Millis, Snapshot
-from casty.raft_host.apply.snapshot_format import Extent, read_chunks, read_supported_contents
+from casty.raft_host.apply.snapshot_format import Extent, has_sessions, read_chunks, read_supported_contents
 from casty.raft_host.entries import is_batch
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source
 from casty.replicated.store.state_machine import Store, head_of
 from casty.storage import snapshots
+from casty.storage.formats import HEAD_BYTES
 
 CHANGES_BYTES_MAX = 64 << 20
 """The memory that the changes in an archive's log may use before they are merged into a temporary file."""
@@ -46,6 +48,8 @@ class BackupFile(NamedTuple):
     """The time of the store's last write, or 0 if there was none."""
     callback: Extent | None
     """The location of the apply callback's state, if there is one."""
+    stamp: LogStamp
+    """The time and the version of the apply callback's last command."""
 
 
 def _ignore_progress(activity: str, done: int, total: int) -> None:
@@ -61,6 +65,9 @@ def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> Backu
     snapshot, _ = snapshots.read_file(path, partial(on_progress, "verifying"))
     read = snapshots.data_reader(path)
     store, callback = read_supported_contents(read, snapshot.size)
+    stamp = LogStamp()
+    if callback is not None and has_sessions(read(0, HEAD_BYTES)):
+        stamp = stamps.saved_stamp(read(callback.offset, stamps.SAVED_BYTES))
 
     def fail(what: str) -> NoReturn:
         raise UnusableStorageError(f"{path}: {what}; make sure that nothing is changing the file, and retry")
@@ -77,9 +84,9 @@ def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> Backu
     index = BlockIndex.scan(chunks())
     _, time = head_of(iter([index.head]))
     if not index.first_keys:
-        return BackupFile(snapshot, SortedMap(), time, callback)
+        return BackupFile(snapshot, SortedMap(), time, callback, stamp)
     source = Source(read=lambda offset, size: read(store.offset + offset, size), fail=fail, close=lambda: None)
-    return BackupFile(snapshot, PagedMap.of(SortedFile(index, source).for_scan()), time, callback)
+    return BackupFile(snapshot, PagedMap.of(SortedFile(index, source).for_scan()), time, callback, stamp)
 
 
 def is_archive(source: str, target: coverage.Target) -> bool:
@@ -131,7 +138,8 @@ def open_archive(
                 if store.data.size > CHANGES_BYTES_MAX:
                     store.move(_merge_to_file(store, scratch, on_progress))
         snapshot = base.snapshot._replace(last_included_index=replay.index)
-        yield BackupFile(snapshot, store.data.uncached(), store.time, base.contents.callback), replay.position
+        backup = BackupFile(snapshot, store.data.uncached(), store.time, base.contents.callback, replay.stamp)
+        yield backup, replay.position
     finally:
         store.data.release()
 

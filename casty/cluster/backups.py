@@ -10,6 +10,7 @@ from casty.base.threads import run_in_thread
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
 from casty.raft_host.calls.leader_route import PAUSE_SECONDS
+from casty.raft_host.disk.file_formats import format_of_snapshot
 from casty.raft_host.host import RaftHost
 
 PART_BYTES: Final = 1 << 20
@@ -34,8 +35,11 @@ class Backups:
         self._asked_at: dict[int, float] = {}
         host.node.on_tick(self._tick)
 
-    async def part(self, number: int | None, offset: int) -> dict[str, Any]:
-        """Return the chunk of a backup at byte `offset`. Start a new backup if `number` is None."""
+    async def part(self, number: int | None, offset: int, newest_format: int) -> dict[str, Any]:
+        """Return the chunk of a backup at byte `offset`. Start a new backup if `number` is None.
+
+        `newest_format` is the newest file format that the caller can write.
+        """
         if number is None:
             # A random number cannot be confused with one issued before a restart.
             number = platform.current().random.getrandbits(63)
@@ -45,6 +49,10 @@ class Backups:
             raise RuntimeError(f"no such backup is in progress: {number}; start a new backup")
         self._asked_at[number] = self._host.node.loop.time()
         data = await run_in_thread(self._host.snapshots.read, snapshot, offset, PART_BYTES)
+        # The caller would label the backup with an older format, and its release would report it as damaged.
+        if not offset and (needed := format_of_snapshot(data)) > newest_format:
+            self._end(number)
+            raise RuntimeError(f"the backup needs file format {needed}; use the members' version of `casty`")
         if offset + len(data) == snapshot.size:
             self._end(number)
         elif not data:

@@ -8,6 +8,8 @@ The array has one of three forms, which its length tells apart:
     [time, version, session, capacity]                                   opens a session; no command follows
     [time, version, session, sequence, first_unacked, key_millis, key]   a command of `execute`
 
+A restore removes the command after a header if the archived cluster skipped it. It then stays skipped.
+
 Everything that decides whether a command runs is in its header. If a limit were a constant of each member
 instead, a release that changed it would make the members differ.
 """
@@ -16,7 +18,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from casty.raft_host.entries import MARK
+from casty.raft.types import Entry, Index
+from casty.raft_host.entries import MARK, value_of
 from casty.serialization.packing import pack, unpack
 
 SESSION_ID_BYTES: Final = 16
@@ -66,9 +69,17 @@ def split_header(data: bytes) -> tuple[Header | None, bytes]:
     except Exception:  # msgpack raises several unrelated types
         fields = None
     match fields:
-        case [int(), int()] | [int(), int(), bytes(), int(), int(), int(), bytes()]:
-            return Header(*fields), data[end:]
+        case [int(time), int(version)]:
+            return Header(time, version), data[end:]
+        case [int(time), int(version), bytes(session), int(sequence), int(first), int(key_millis), bytes(key)]:
+            return Header(time, version, session, sequence, first, key_millis, key), data[end:]
         case [int(time), int(version), bytes(session), int(capacity)] if session and capacity > 0:
             return Header(time, version, session, capacity=capacity), b""
         case _:
             raise ValueError("its header has an unknown form, so a later release of Casty may have written it")
+
+
+def without_value(entry: Entry) -> Entry:
+    """Return an entry that has a readable header, without the command that follows the header."""
+    _, value = split_header(value_of(Index(0), entry)[1])
+    return entry._replace(data=entry.data[: len(entry.data) - len(value)])

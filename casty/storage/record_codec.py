@@ -25,14 +25,9 @@ from casty.raft.types import (
     Snapshot,
     StoreId,
 )
+from casty.storage.formats import FORMAT, OLDEST_FORMAT
 from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
-
-FORMAT = 7
-"""The file format. Incrementing it prevents a rollback, so only a major release does that."""
-
-OLDEST_FORMAT = 5
-"""The oldest format with the same layout. The later ones only keep old releases from misreading new entries."""
 
 
 class SegmentHeader(NamedTuple):

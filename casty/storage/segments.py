@@ -16,7 +16,8 @@ from typing import NamedTuple
 from casty.base.disk import Sizes
 from casty.raft.types import Entry, Index, NodeId, StoreId
 from casty.storage.directory import Directory
-from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
+from casty.storage.formats import BASE_FORMAT
+from casty.storage.record_codec import SegmentHeader, pack, unpack_changes
 from casty.storage.records import ALIGNMENT_BYTES, Chain, RecordType, scan_part
 from casty.storage.replayed_state import Change, Metadata
 
@@ -158,10 +159,13 @@ class SegmentedLog:
         segment: Segment,
         closed_ends: Mapping[int, int],
         entry_index: EntryIndex,
-        segment_format: int = FORMAT,
+        segment_format: int = BASE_FORMAT,
     ) -> None:
         """Continue a log in `segment`. `closed_ends` has the end offset of each older segment, by number."""
         self._format = segment_format
+        """The file format of the open segment."""
+        self._next_format = max(segment_format, BASE_FORMAT)
+        """The file format for the next record. It never falls, because older segments may still need it."""
         self._directory = directory
         self.owner = owner
         self._sizes = sizes
@@ -187,6 +191,10 @@ class SegmentedLog:
         """
         self._ends_after = index
 
+    def require_format(self, file_format: int) -> None:
+        """Put all later records into segments that have at least this file format."""
+        self._next_format = max(self._next_format, file_format)
+
     def append(self, changes: Sequence[Change], before: Metadata) -> None:
         """Durably append changes as a single record, so that they are atomic across a crash.
 
@@ -200,7 +208,7 @@ class SegmentedLog:
             self._ends_after = Index(0)
             rolls = True
         # A segment of an older format is never extended, because its header would misdescribe the new records.
-        if self._format != FORMAT:
+        if self._format != self._next_format:
             rolls = True
         grows = rolls or end > self._segment.size
         claims = self._directory.claims
@@ -275,8 +283,8 @@ class SegmentedLog:
     def _roll(self, metadata: Metadata) -> None:
         full = self._segment
         header = segment_header(self.owner, full.number + 1, full.chain.checksum, metadata)
-        self._segment = begin_segment(self._directory, self._sizes, header)
-        self._format = FORMAT
+        self._segment = begin_segment(self._directory, self._sizes, header._replace(format=self._next_format))
+        self._format = self._next_format
         full.close()
         end = self._ends.pop(full.name)
         self._directory.rename(full.name, closed_name(full.number))
@@ -294,7 +302,7 @@ def begin_segment(directory: Directory, sizes: Sizes, header: SegmentHeader) -> 
 def segment_header(owner: Owner, number: int, previous_checksum: int, metadata: Metadata) -> SegmentHeader:
     """Build a segment header from `metadata`, the state at the end of the previous segment."""
     return SegmentHeader(
-        FORMAT,
+        BASE_FORMAT,
         *owner,
         number,
         previous_checksum,

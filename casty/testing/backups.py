@@ -16,6 +16,7 @@ from casty.base.text import printable
 from casty.cluster.backup_file import BackupFile, is_archive, open_archive, open_backup
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.raft.types import Millis
+from casty.raft_host.apply.callbacks import Callbacks
 from casty.replicated.indexes.evaluator import Evaluator
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.scan import Scan
@@ -38,7 +39,8 @@ def check_backup(
     The check loads every replicated actor with its table rows, timers, queued messages, dead letters, and
     idempotency keys with their replies. It also loads every unfinished or dead-lettered job and verifies
     that the job's actor still accepts its `Done` and `Failed` messages. If the backup holds the state of an
-    apply callback, it verifies only that snapshot callbacks are registered.
+    apply callback, it verifies only that snapshot callbacks are registered, and that the apply callback's
+    version is not below the log's.
 
     It also computes every actor's index entries. This finds a method that fails, duplicates in a unique
     index, and a method whose results differ from the stored entries because it was changed but not renamed.
@@ -83,7 +85,7 @@ def check_backup(
 def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
     """Check an open backup as `check_backup` describes. `name` identifies it in the error message."""
 
-    async def main() -> tuple[Scan, list[str], bool]:
+    async def main() -> tuple[Scan, list[str], Callbacks]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
         try:
             done = setup(system)
@@ -99,12 +101,18 @@ def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
             for actor_class in engine.registry.classes.values():
                 if actor_class.indexes:
                     problems += index_problems(evaluator, view, actor_class.indexes, skipped=findings.keys)
-            return findings, problems, parts.raft_host.applier.callbacks.has_snapshots
+            return findings, problems, parts.raft_host.applier.callbacks
         finally:
             await system.shutdown()
 
-    findings, problems, has_snapshots = run(main)
-    if backup.callback is not None and not has_snapshots:
+    findings, problems, callbacks = run(main)
+    if backup.stamp.version > callbacks.version:
+        problems.insert(
+            0,
+            f"the log has version {backup.stamp.version}, so an apply callback with version "
+            f"{callbacks.version} would halt: setup must pass at least that version to set_apply_callback()",
+        )
+    if backup.callback is not None and not callbacks.has_snapshots:
         problems.insert(0, "the apply callback has a stored state: setup must call set_snapshot_callbacks()")
     if problems:
         raise AssertionError(

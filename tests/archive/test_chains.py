@@ -118,7 +118,7 @@ def test_damage_is_refused_or_harmless(
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        (framed(SEGMENT, bytes(8) + ENCODED, version=3), "upgrade Casty"),
+        (framed(SEGMENT, bytes(8) + ENCODED, version=4), "upgrade Casty"),
         (framed(f"{CHAIN}/log-00000000000000000009", bytes(8) + ENCODED), "another name"),
         (framed(SEGMENT, b""), "0 entries"),
         (framed(SEGMENT, bytes(8)), "0 entries"),

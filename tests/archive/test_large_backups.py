@@ -41,7 +41,7 @@ def test_pieces_of_any_size_join_to_an_ordinary_backup_file(monkeypatch: pytest.
         chains.write_backup(bucket, CHAIN, SNAPSHOT, [DATA])
         assert read_backup(bucket) == (SNAPSHOT, DATA)
         joined = b"".join(bucket.objects[name] for name in pieces_in(bucket))
-        assert gzip.decompress(joined) == snapshots.header_of(SNAPSHOT) + DATA
+        assert gzip.decompress(joined) == snapshots.header_of(SNAPSHOT, 7) + DATA
 
 
 def test_any_missing_piece_is_named_before_the_data_is_read(bucket: FaultyBucket) -> None:

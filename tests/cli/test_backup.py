@@ -15,6 +15,7 @@ import pytest
 from casty.cli.main import main
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
 from casty.raft_host.apply.snapshot_format import SnapshotData
+from casty.raft_host.disk.file_formats import FORMATS
 from casty.raft_host.disk.restore import begin_new_cluster
 from casty.replicated.store.state_machine import Batch, Store, Writes
 from casty.storage import snapshots
@@ -39,7 +40,7 @@ def in_store(place: Path) -> tuple[Snapshot, bytes]:
 
 def backup_of(path: Path, store: Iterator[bytes] | None, callback: bytes | None = None) -> bytes:
     data = SnapshotData(store, callback).whole()
-    file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data))
+    file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data), FORMATS)
     file.append(data)
     snapshots.name_file(path, file, snapshot)
     return path.read_bytes()
@@ -68,7 +69,7 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
     [
         ("damaged", "new", "m1", 78, "damaged: not a valid backup: "),
         ("text", "new", "m1", 78, "text: not a valid backup: "),
-        ("newer", "new", "m1", 78, "newer: has format 8, and this version of Casty reads formats 5 to 7"),
+        ("newer", "new", "m1", 78, "newer: has format 9, and this version of Casty reads formats 5 to 8"),
         ("missing", "new", "m1", 78, f"missing: {NOT_FOUND}"),
         ("backup", "used", "m1", 78, "used: not empty; expected an empty directory"),
         ("backup", "text", "m1", 78, "text: "),
@@ -88,7 +89,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
     backup_of(tmp_path / "backup", None, b"state")
     (tmp_path / "damaged").write_bytes((tmp_path / "backup").read_bytes()[:-1] + b"E")
     (tmp_path / "text").write_text("no backup")
-    (tmp_path / "newer").write_bytes(Chain().append(RecordType.SNAPSHOT, b"\x91\x08"))
+    (tmp_path / "newer").write_bytes(Chain().append(RecordType.SNAPSHOT, b"\x91\x09"))
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").touch()
     before = files(tmp_path)

@@ -14,7 +14,7 @@ import pytest
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_USAGE
 from casty.cli.main import main
 from casty.errors import UnusableStorageError
-from casty.storage.record_codec import FORMAT
+from casty.storage.formats import FORMAT
 from casty.testing import check_backup
 from tests.cli.commands import casty, casty_until
 from tests.processes.nodes import ALONE, node

@@ -7,6 +7,7 @@ backup, data.zip, jobs.json     0.3         file format 5; store format 4, witho
                                 2.0         file format 7; store format 6
 archive.zip                     0.5, 0.6    archive format 1, without and with the records of its owners
                                 2.0         archive format 2; the second backup is stored in pieces
+commands.zip                    2.1         file format 8 and archive format 3: sessions, keys and a version
 owners.zip                      0.6, 2.0    an archive that has changed owners, without and with labels
 crashes.zip                     2.0         a data directory whose crash markers name a message
 met.json                        2.0         the file `met` of a new member
@@ -63,6 +64,11 @@ class Release(NamedTuple):
         return self.backup.with_suffix(".archive.zip")
 
     @property
+    def commands(self) -> Path:
+        """The path of a ZIP file with data directories, a backup and an archive whose commands have headers."""
+        return self.backup.with_suffix(".commands.zip")
+
+    @property
     def owners(self) -> Path:
         """The path of a ZIP file with an archive that has changed owners."""
         return self.backup.with_suffix(".owners.zip")
@@ -101,10 +107,10 @@ RELEASES = releases_with(".backup")
 """The releases that have a backup and a data directory."""
 
 
-def read_directory() -> dict[str, bytes]:
-    """Return the contents of the simulated data directory, by file name."""
+def read_directory(directory: Path = DATA) -> dict[str, bytes]:
+    """Return the contents of a simulated data directory, by file name."""
     disk = _simulated_disk()
-    return {name: disk.read(DATA / name) for name in disk.names(DATA)}
+    return {name: disk.read(directory / name) for name in disk.names(directory)}
 
 
 def write_directory(directory: Path, files: Mapping[str, bytes]) -> None:

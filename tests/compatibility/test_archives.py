@@ -114,8 +114,10 @@ def test_every_released_format_has_a_fixture():
     expected = set(range(1, chains.FORMAT + 1))
     if "dev" in casty.__version__:  # The newest format may still change.
         expected.remove(chains.FORMAT)
-    for release in ARCHIVING_RELEASES:
-        with ZipFile(release.archive) as files:
+    fixtures = [release.archive for release in ARCHIVING_RELEASES]
+    fixtures += [release.commands for release in releases_with(".commands.zip")]
+    for fixture in fixtures:
+        with ZipFile(fixture) as files:
             log = files.read(next(name for name in files.namelist() if "/log-" in name))
         expected.discard(int.from_bytes(gzip.decompress(log).removeprefix(b"castyarc")[:4]))
     assert not expected

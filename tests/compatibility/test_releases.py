@@ -26,8 +26,7 @@ from casty.replicated.indexes.status import describe_indexes
 from casty.replicated.leader.stored_collisions import actor_groups, member_groups
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots
-from casty.storage.record_codec import FORMAT, unpack_segment_header
-from casty.storage.records import scan_one
+from casty.storage.formats import FORMAT
 from casty.testing import check_backup
 from casty.wire import store_formats
 from tests.compatibility import catalog, ledger
@@ -41,7 +40,7 @@ from tests.compatibility.catalog import (
     SharedBarcodeProduct,
     Till,
 )
-from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
+from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release, releases_with
 from tests.compatibility.shop import (
     BACKUP_TIME,
     REJECTED_COMMAND,
@@ -56,6 +55,7 @@ from tests.compatibility.shop import (
 )
 from tests.replicated.inside import store_of
 from tests.sharding.inside import host_leases_of, tables_of
+from tests.storage.directories import file_format_of
 
 
 def declare(release: Release, system: DistributedActorSystem, product: type[Product] = Product) -> list[str]:
@@ -539,10 +539,9 @@ async def test_the_recorded_outcomes_halt_a_callback_that_accepts_a_rejected_com
         await replay_with(release, lambda command: None)
 
 
-def file_format_of(release: Release) -> int:
-    with ZipFile(release.directory) as files:
-        segment = next(name for name in files.namelist() if name.endswith((".log", ".open")))
-        return unpack_segment_header(scan_one(files.read(segment))[0].payload).format
+def file_format_in(fixture: Path) -> int:
+    with ZipFile(fixture) as files:
+        return file_format_of({name: files.read(name) for name in files.namelist()})
 
 
 def test_every_released_format_has_a_fixture() -> None:
@@ -552,5 +551,7 @@ def test_every_released_format_has_a_fixture() -> None:
     if "dev" in casty.__version__:  # The newest formats may still change.
         file_formats.remove(FORMAT)
         stores.remove(store_formats.newest())
-    assert file_formats <= {file_format_of(release) for release in RELEASES}
+    fixtures = [release.directory for release in RELEASES]
+    fixtures += [release.commands for release in releases_with(".commands.zip")]
+    assert file_formats <= set(map(file_format_in, fixtures))
     assert stores <= {store_formats.active_in(open_backup(release.backup).data) for release in RELEASES}

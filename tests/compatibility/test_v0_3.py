@@ -17,7 +17,8 @@ from casty.replicated.store.keys import CHANGES, TOMBSTONES
 from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
-from casty.storage.record_codec import FORMAT, unpack_segment_header
+from casty.storage.formats import BASE_FORMAT
+from casty.storage.record_codec import unpack_segment_header
 from casty.storage.records import scan_one
 from casty.testing import check_backup, run
 from tests.compatibility.releases import DATA, Release, read_directory
@@ -187,4 +188,4 @@ async def test_new_records_go_to_a_segment_of_the_current_format(virtual_time: N
         with closing(FileStorage.open(DATA, None)) as storage:
             found = storage.load()
             storage.write([Write(1, HardState(Term(found.hard_state.term + 1)))])
-        assert segment_formats() == [*before, FORMAT]
+        assert segment_formats() == [*before, BASE_FORMAT]

@@ -2,7 +2,7 @@
 
 The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
 new kind of record, write one here and check it in `test_releases.py`, `test_archives.py`,
-`test_certificates.py` or `test_markers.py`.
+`test_commands.py`, `test_certificates.py` or `test_markers.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import suppress
 import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility import write_since_0_5, write_since_0_6, write_since_1_1, write_since_2_0
+from tests.compatibility import tickets, write_since_0_5, write_since_0_6, write_since_1_1, write_since_2_0
 from tests.compatibility.releases import CURRENT, read_directory, write_zip
 from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli
 
@@ -130,6 +130,7 @@ def write_data() -> None:
 KINDS = {
     "data": (write_data, [CURRENT.backup, CURRENT.directory, CURRENT.job_ids]),
     "archive": (lambda: run(write_since_0_5.write_archive), [CURRENT.archive]),
+    "commands": (lambda: write_zip(CURRENT.commands, run(tickets.write_files)), [CURRENT.commands]),
     "owners": (lambda: run(write_since_0_6.write_owners), [CURRENT.owners]),
     "certificates": (write_since_0_6.write_certificates, [CURRENT.certificates]),
     "crashes": (write_since_2_0.write_crashes, [CURRENT.crashes]),

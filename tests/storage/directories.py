@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -15,6 +15,8 @@ from casty.base.disk import Disk
 from casty.errors import UnusableStorageError
 from casty.raft.types import Recovered, Write
 from casty.storage.files import FileStorage
+from casty.storage.record_codec import unpack_segment_header, unpack_snapshot_header
+from casty.storage.records import scan_one
 from tests.storage.histories import ME, append, commands
 from tests.storage.stores import file_store
 
@@ -74,3 +76,18 @@ def output_of(command_line: Sequence[str]) -> list[str]:
     done = subprocess.run(command_line, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
+
+
+def header_formats(files: Mapping[str, bytes]) -> dict[str, int]:
+    """Return the file format of each log segment and snapshot among `files`, in the order of their names."""
+    formats = {}
+    for name, data in sorted(files.items()):
+        if name.endswith((".log", ".open", ".snap")):
+            unpack = unpack_snapshot_header if name.endswith(".snap") else unpack_segment_header
+            formats[name] = unpack(scan_one(data)[0].payload).format
+    return formats
+
+
+def file_format_of(files: Mapping[str, bytes]) -> int:
+    """Return the highest format of a directory's log segments, which a release must read to open it."""
+    return max(number for name, number in header_formats(files).items() if not name.endswith(".snap"))

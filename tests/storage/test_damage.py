@@ -22,7 +22,8 @@ from casty.cli.main import main
 from casty.errors import StorageError, UnusableStorageError
 from casty.raft.types import HardState, Index, LogBase, StoreId
 from casty.storage.files import FileStorage
-from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
+from casty.storage.formats import FORMAT
+from casty.storage.record_codec import SegmentHeader, pack, unpack_changes
 from casty.storage.records import Chain, RecordType, scan
 from casty.storage.replayed_state import Change
 from tests.storage.directories import (
@@ -257,16 +258,16 @@ def test_intact_records_with_invalid_content_are_refused(
 def test_unknown_format_version_is_reported_before_other_errors(tmp_path: Path) -> None:
     """[STORE-3] The format is checked first, because this version may not understand the rest of the file."""
     path = store_with(tmp_path / "store")
-    newer = Chain().append(RecordType.SEGMENT, b"\x93\x08\xc0\xc0")
-    (path / FIRST).write_bytes(newer + b"whatever version 8 writes")
+    newer = Chain().append(RecordType.SEGMENT, b"\x93\x09\xc0\xc0")
+    (path / FIRST).write_bytes(newer + b"whatever version 9 writes")
     assert load_error(path) == (
-        "0000000001.open: has format 8, and this version of Casty reads formats 5 to 7. Keep it: "
+        "0000000001.open: has format 9, and this version of Casty reads formats 5 to 8. Keep it: "
         "a newer version wrote it, so use that version; to change the version of a member, start it with "
         "another, empty directory and replace it"
     )
 
 
-@pytest.mark.parametrize(("number", "which"), [(4, "an older"), (8, "a newer")])
+@pytest.mark.parametrize(("number", "which"), [(4, "an older"), (9, "a newer")])
 def test_snapshot_with_an_unsupported_format_is_not_reported_as_corrupt(
     tmp_path: Path, number: int, which: str
 ) -> None:
@@ -275,7 +276,7 @@ def test_snapshot_with_an_unsupported_format_is_not_reported_as_corrupt(
     """
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
-    assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 7.")
+    assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 8.")
     assert f"{which} version wrote it" in text
 
 

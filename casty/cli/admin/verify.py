@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import operator
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
+from casty.archive.stamps import LogStamp
 from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import in_units, printable
@@ -15,6 +17,8 @@ from casty.cli.output import say
 from casty.cluster.backup_file import open_backup
 from casty.errors import UnusableStorageError
 from casty.monitoring.formatting import counted
+from casty.raft_host.apply.sessions import Sessions
+from casty.raft_host.apply.snapshot_format import Extent, read_chunks, split_sessions
 from casty.replicated.admin.inspection import outbox_counts
 from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.jobs.queue_view import StoredQueue
@@ -35,13 +39,15 @@ from casty.replicated.store.keys import (
     TimerRecord,
     actor_key,
 )
+from casty.storage import snapshots
 
 
 def verify(path: Path) -> int:
     """Print a summary of a backup. Raises OSError if the file is unreadable or corrupt."""
     try:
         with ProgressLine() as line:
-            snapshot, data, time, callback = open_backup(path, line.show_bytes)
+            snapshot, data, time, callback, stamp = open_backup(path, line.show_bytes)
+            of_callback = [] if callback is None else list(_callback_lines(path, callback, stamp))
             stored = list(_actor_lines(data, line))
         last = _date(time / 1000) if time else "none"
     except (ValueError, TypeError, LookupError, OverflowError) as error:
@@ -54,12 +60,23 @@ def verify(path: Path) -> int:
         f"file: {in_units(path.stat().st_size)}, modified {_date(path.stat().st_mtime)}",
         f"last write of a replicated actor: {last}",
         f"cluster: {cluster.cluster_id.hex()}, voters {', '.join(each.node_id for each in cluster.voters)}",
-        *([] if callback is None else [f"apply callback: {in_units(callback.size)}"]),
+        *of_callback,
         *stored,
         f"leases: {data.count(actor_key(PREFIX)):,}, sessions: {data.count(SESSIONS):,}",
     ]
     say(*map(printable, lines))
     return 0
+
+
+def _callback_lines(path: Path, state: Extent, stamp: LogStamp) -> Iterator[str]:
+    """Summarize the apply callback's state. Raises ValueError or TypeError if its sessions are malformed."""
+    read = snapshots.data_reader(path)
+    sessions, own = split_sessions(read, state)
+    yield f"apply callback: {in_units(own.size)}"
+    if sessions.size:
+        Sessions(operator.eq).load(read_chunks(read, *sessions))
+        yield f"last command: {_date(stamp.time / 1000)}, version {stamp.version}"
+        yield f"sessions and idempotency keys of execute: {in_units(sessions.size)}"
 
 
 def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:

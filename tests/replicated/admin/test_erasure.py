@@ -26,7 +26,7 @@ from casty.cli.admin.erase import erase
 from casty.cli.arguments import parse
 from casty.cluster.backups import KEEP_SECONDS
 from casty.replicated.protocol.requests import OK, OUTDATED
-from casty.storage.record_codec import FORMAT
+from casty.storage.formats import BASE_FORMAT
 from casty.testing import Cluster
 from tests.raft_host.inside import raft_host_of
 from tests.replicated.inside import RawClient, followers, host_of, until
@@ -272,7 +272,7 @@ async def test_a_backup_in_progress_delays_the_erasure(cluster: Cluster) -> None
     system = await cluster.start(1, setup)
     order = system.ref("order/1", Order)
     await order.ask(SECRET * 100_000)
-    await system.ref("$cluster", node="n1").ask({"op": "snapshot", "file_format": FORMAT})
+    await system.ref("$cluster", node="n1").ask({"op": "snapshot", "file_format": BASE_FORMAT})
     await order.ask("delete")
     status, text = await casty_erase(system)
     assert (status, "a backup is being copied" in text) == (75, True)

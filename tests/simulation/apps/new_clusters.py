@@ -18,7 +18,7 @@ from casty.raft_host.disk.restore import begin_new_cluster
 from casty.raft_host.entries import is_batch
 from casty.replicated.store.state_machine import Batch, Store
 from casty.storage.files import FileStorage
-from casty.storage.record_codec import FORMAT
+from casty.storage.formats import BASE_FORMAT, FORMAT
 from casty.testing.sim.process import Host
 from tests.simulation.apps import bank_events
 from tests.simulation.apps.health import RECONNECT_SECONDS, require_service
@@ -93,7 +93,8 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
     number = None
     data = b""
     while True:
-        request = {"op": "snapshot", "file_format": FORMAT, "backup": number, "offset": len(data)}
+        formats = {"file_format": BASE_FORMAT, "newest_file_format": FORMAT}
+        request = {"op": "snapshot", **formats, "backup": number, "offset": len(data)}
         part = await system.ref(CLUSTER_SERVICE, node=sources[0]).ask(request, timeout=10.0)
         if part["reason"]:
             raise ChangeRefusedError(part["reason"])
