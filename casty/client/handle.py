@@ -6,19 +6,20 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, overload
 
-from casty.actor import Actor, ActorRef
+from casty.actor import Actor, ActorRef, AnyRequest, Request
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.leases.client import Lease
+lazy from casty.raft_host.apply.callbacks import LogPosition
 
 
 class ClusterHandle(Protocol):
     """The methods for calling a cluster that both `DistributedActorSystem` and `Client` have.
 
-    Use this protocol to annotate code that calls actors or runs jobs. That code then type-checks whether it
-    gets its handle from `embedded` or from `connect`. Both classes document each method in full, including
-    the errors that it raises.
+    Use this protocol to annotate code that calls actors, uses the log or runs jobs. That code then type-checks
+    whether it gets its handle from `embedded` or from `connect`. Both classes document each method in full,
+    including the errors that it raises.
 
     Example:
         >>> import asyncio
@@ -56,6 +57,44 @@ class ClusterHandle(Protocol):
 
         Returns:
             A reference to the actor, which need not exist yet.
+        """
+        ...
+
+    @overload
+    async def execute[R](
+        self, command: Request[R], *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> R: ...
+    @overload  # see `ActorRef.ask`
+    async def execute(
+        self, command: AnyRequest, *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> object: ...
+    @overload
+    async def execute(
+        self, command: object, *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> Any: ...
+    async def execute(
+        self, command: object, *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> Any:
+        """Pass a command to every member's apply callback exactly once.
+
+        Args:
+            command: The serializable value for the apply callback. A `Request[R]` gives the result its type.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+            idempotency_key: A string that makes your own retries safe, even from another process.
+
+        Returns:
+            A copy of what the callback returned.
+        """
+        ...
+
+    def commands(self, *, after: int) -> AsyncGenerator[tuple[Any, LogPosition]]:
+        """Follow the commands that the apply callback accepts.
+
+        Args:
+            after: The log index up to which you have the commands, or 0.
+
+        Yields:
+            Each command with its `LogPosition`, in log order, without gaps or repetitions.
         """
         ...
 
