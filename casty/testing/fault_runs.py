@@ -49,12 +49,14 @@ def run_with_faults(
 
     Several concurrent callers run `operation` in a loop while nodes are killed, restarted, paused and
     partitioned, leaders change, and disks slow down or fail. These guarantees are checked for every message
-    to a replicated actor and every `append_command`, forwarded or not:
+    to a replicated actor, every `execute`, and every `append_command`, forwarded or not:
 
     - It takes effect at most once, and in the order of the calls.
     - It has taken effect if the caller got a result, and never does after an error whose `effect` is "no".
     - Once it has taken effect, every later query and read barrier sees it.
     - A message never takes effect after a later query from the same node.
+    - The apply callback gives the same result or rejection on every member, and `execute` delivers that one. A
+      retry with the same idempotency key gets the first call's.
 
     After the faults stop, all members must converge on the same state. The state of an apply callback is
     compared through its snapshots. Only the items of dicts and sets may be in another order.
@@ -73,7 +75,8 @@ def run_with_faults(
         size: Number of members.
         seconds: Duration of the workload for each seed, in seconds of virtual time.
         on_members: Call each `operation` with a random member, and `check` with every member, instead of with
-            the non-member node. They can then use `append_command` and `read_barrier`.
+            the non-member node. They can then use the log. With `clients=True` in `set_apply_callback`, the
+            non-member node can call `execute` too.
 
     Raises:
         AssertionError: A guarantee was violated, or the members' states differ.
