@@ -31,7 +31,7 @@ RECORDS = {
     ],
     "casty.network.tls": ["TLS"],
     "casty.node.address": ["Address"],
-    "casty.raft_host.apply.callbacks": ["LogPosition"],
+    "casty.raft_host.apply.callbacks": ["LogPosition", "Stamp"],
     "casty.replicated.api.changes": ["Changed", "Deleted", "QueryFailed", "UpToDate"],
     "casty.replicated.api.jobs": ["Done", "Failed", "JobContext"],
 }
