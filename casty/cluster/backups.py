@@ -43,7 +43,7 @@ class Backups:
         if number is None:
             # A random number cannot be confused with one issued before a restart.
             number = platform.current().random.getrandbits(63)
-            self._snapshots[number] = await self._snapshot()
+            self._snapshots[number] = await self.current_snapshot()
         snapshot = self._snapshots.get(number)
         if snapshot is None:
             raise RuntimeError(f"no such backup is in progress: {number}; start a new backup")
@@ -71,7 +71,7 @@ class Backups:
             "data": data,
         }
 
-    async def _snapshot(self) -> Snapshot:
+    async def current_snapshot(self) -> Snapshot:
         """Return a snapshot that includes every command committed before this call."""
         host = self._host
         applier = self._host.applier
@@ -94,7 +94,7 @@ class Backups:
             await asyncio.shield(applier.snapshotter.create())
             if raft.snapshot is not None and raft.snapshot.last_included_index >= index:
                 return raft.snapshot
-        raise RuntimeError(f"the node has no snapshot up to entry {index:,}; start the backup again")
+        raise RuntimeError(f"the node has no snapshot up to entry {index:,}; run the command again")
 
     async def _wait_until_ready(self) -> None:
         """Wait for this member to catch up. Raises TimeoutError if it stops applying entries."""

@@ -4,7 +4,7 @@
 
 1. `survey` asks every node for its status.
 2. `report` combines the responses into a `Report`, which decides what needs attention. It leaves the features
-   of the same names to `archive`, `hosts` (distributed actors), `indexes` and `jobs`.
+   of the same names to `archive`, `hosts` (distributed actors), `indexes`, `jobs` and `versions`.
 3. `tables` lays out the numbers, and `diagnosis` and `member_advice` explain each problem and its remedy as
    one of the `alerts`.
 

@@ -11,7 +11,8 @@ import pytest
 
 from casty import CommitUncertainError, DistributedActorSystem, StoreFullError
 from casty.cli.admin.backup import back_up
-from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
+from casty.cli.admin.status import fetch_report, format_report, show_status, wait_for_restart
+from casty.cli.arguments import parse
 from casty.monitoring.report import State
 from casty.monitoring.survey import ask_member
 from casty.testing import Cluster
@@ -94,6 +95,42 @@ async def test_a_deploy_stops_at_a_member_that_halts_and_backups_avoid_it(
     assert (report.can_continue_deploy("n1"), report.problems) == (False, {"n1": State.APPLY_BLOCKED})
     assert "KeyError('amount')" in (await ask_member(node_parts(system), "n1", NEW, 60))["reason"]
     assert await states_in_backup(system, tmp_path / "backup") == (b"", ["bad"])
+
+
+async def test_a_deploy_gives_up_on_a_member_that_stays_down_while_the_others_write(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    system = await cluster.start(3, Members())
+    await cluster.stop("n3")
+    arguments = parse(["status", "--restarted", "n3", "--timeout", "12"])
+    arguments.options = ""
+    waiting = asyncio.create_task(show_status(system, arguments))
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    while not waiting.done() and clock() < began + 60:
+        await commit(cluster, "good")
+        await asyncio.sleep(0.5)
+    assert waiting.result() == 1
+    assert 12 <= clock() - began < 20
+    assert "stop the deploy: n3 has not answered for 12 s" in capsys.readouterr().err
+
+
+class Slow(Values):
+    async def apply(self, command: Any, at: LogPosition) -> None:
+        await asyncio.sleep(1)
+        await super().apply(command, at)
+
+
+async def test_a_deploy_waits_beyond_its_timeout_for_a_member_that_is_catching_up(cluster: Cluster) -> None:
+    system = await cluster.start(3, Members())
+    for number in range(25):
+        await commit(cluster, number)
+    await cluster.stop("n3")
+    slow = Members(Slow)
+    restart = asyncio.create_task(cluster.restart("n3", slow))
+    assert (await wait_for_restart(system, "n3", "", 8)).can_continue_deploy("n3")
+    assert len(slow["n3"].seen) == 25
+    await restart
 
 
 async def test_no_backup_is_made_while_all_members_are_halted(

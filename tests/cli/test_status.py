@@ -148,7 +148,7 @@ async def test_wait_for_restart_blocks_until_every_member_is_up(
     with pytest.raises(ChangeRefusedError, match="n4 is not a member; the members are n1, n2, n3"):
         await wait_for_restart(system, "n4", "")
     await cluster.kill("n3")
-    waits = [asyncio.create_task(wait_for_restart(system, node, "")) for node in ("n2", "n3")]
+    waits = [asyncio.create_task(wait_for_restart(system, node, "", 60)) for node in ("n2", "n3")]
     assert not (await asyncio.wait(waits, timeout=30))[0]
     await cluster.restart("n3")
     assert [report.exit_status for report in await asyncio.gather(*waits)] == [0, 0]
