@@ -80,6 +80,13 @@ def invalid_requests() -> list[bytes]:
     return [bytes.fromhex(vector["requests"]) for vector in content["vectors"] if "requests" in vector]
 
 
+def sessions() -> tuple[list[bytes], bytes]:
+    """Return the commands of the vector SESSIONS-COPIES, and the sessions in the snapshot after them."""
+    content = json.loads((_folder() / "replicas.json").read_text(encoding="utf-8"))
+    [vector] = (each for each in content["vectors"] if "headers" in each)
+    return [bytes.fromhex(entry["data"]) for entry in vector["headers"]], bytes.fromhex(vector["sessions"])
+
+
 def valid(*files: str) -> list[Vector]:
     """Return the vectors in the named files of `spec/vectors/valid`."""
     return _in_files({f"valid/{file}" for file in files})

@@ -233,8 +233,46 @@ def _ask(message: Message) -> Iterable[str]:
     if commands := forwarded_commands(message):
         yield f"append term={value_text(request.get('term'))} serial={value_text(request.get('serial'))}"
         yield commands_text(commands)
+    elif commands := submitted_commands(message):
+        yield f"execute session={id_text(request['session'])}"
+        yield f"first_unacked={value_text(request.get('first_unacked'))}"
+        yield _listed(map(_submitted_text, request["commands"]), len(commands))
     else:
         yield value_text(request)
+
+
+def submitted_commands(message: Message) -> list[bytes]:
+    """Return the encoded commands in a request to `$commands` (EXECUTE-6), if it is well-formed."""
+    match message.kind, message.name, message.get("message"):
+        case "ASK_REQ", "$commands", {"op": "execute", "session": bytes(), "commands": [*items]}:
+            commands = [item[2] for item in items if is_list(item) and len(item) == 4]
+            return (
+                commands
+                if len(commands) == len(items) and all(type(each) is bytes for each in commands)
+                else []
+            )
+        case _:
+            return []
+
+
+def _submitted_text(item: list[Any]) -> str:
+    sequence, key, data, _ = item
+    return f"sequence={value_text(sequence)} {encoded_text(data)}{_key_text(key)}"
+
+
+def _key_text(key: object) -> str:
+    return f" key={value_text(key.decode(errors='replace') if isinstance(key, bytes) else key)}" if key else ""
+
+
+def _result_text(result: object) -> str:
+    """Format what has become of a command of `execute` (EXECUTE-3)."""
+    match result:
+        case ["ok" | "rejected" as status, bytes(data)]:
+            return f"{status} {encoded_text(data)}"
+        case [str(status), bytes(data)]:
+            return escaped(status) + (f" {value_text(data.decode(errors='replace'))}" if data else "")
+        case _:
+            return value_text(result)
 
 
 def forwarded_commands(message: Message) -> list[bytes]:
@@ -263,7 +301,15 @@ def command_text(data: bytes) -> str:
     command = Command.split(data)
     kind = "strict command" if command.is_strict else "command"
     origin = "" if command.old_index is None else f", recovered from index {command.old_index}"
-    return f"{kind} {encoded_text(command.value)}{origin}"
+    header = command.header
+    if header is None:
+        return f"{kind} {encoded_text(command.value)}{origin}"
+    stamp = f"time={header.time} version={header.version}"
+    if header.capacity:
+        return f"open session={id_text(header.session)} capacity={header.capacity} {stamp}{origin}"
+    if header.session:
+        stamp = f"session={id_text(header.session)} sequence={header.sequence}{_key_text(header.key)} {stamp}"
+    return f"{kind} {encoded_text(command.value) if command.value else '(skipped)'} {stamp}{origin}"
 
 
 def _requests(message: Message) -> Iterable[str]:
@@ -430,7 +476,11 @@ def revision_text(stamp: bytes) -> str:
 
 def _answer(message: Message) -> Iterable[str]:
     yield f"id={message['id']}"
-    yield f"value={value_text(message['value'])}" if "value" in message.fields else ""
+    match message.get("value"):
+        case {"index": int(index), "results": [*results], **others} if not others:  # EXECUTE-6
+            yield f"index={value_text(index)} results=[{_listed(map(_result_text, results), len(results))}]"
+        case value:
+            yield f"value={value_text(value)}" if "value" in message.fields else ""
     for name in ("code", "error_type"):
         yield escaped(message.get(name, ""))
     yield value_text(message["text"]) if "text" in message.fields else ""

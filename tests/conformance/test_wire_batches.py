@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from conformance.wire.batch import Batch, Store, is_batch, join_snapshot, split_snapshot
+from conformance.wire.batch import STRICT, Batch, Command, Store, is_batch, join_snapshot, split_snapshot
 from tests.wire.vectors import SPEC, Vector, id_of
 
 VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text())["vectors"]
@@ -24,6 +24,18 @@ def test_applying_a_vectors_log_yields_its_snapshot(vector: Vector) -> None:
             store.apply(Batch.decode(data))
     snapshot = bytes.fromhex(vector["snapshot"])
     assert join_snapshot(store.state(), split_snapshot(snapshot)[1]) == snapshot
+
+
+def test_headers_and_sessions_are_split_off() -> None:
+    """EXECUTE-1, EXECUTE-5."""
+    [vector] = (each for each in VECTORS if "headers" in each)
+    for entry in vector["headers"]:
+        data = bytes.fromhex(entry["data"])
+        command = Command.split(data)
+        assert STRICT + command.header.encode() + command.value == data
+        assert bool(command.value) == ("command" in entry)
+    snapshot = join_snapshot(b"store", b"state", bytes.fromhex(vector["sessions"]))
+    assert split_snapshot(snapshot) == (b"store", b"state")
 
 
 @pytest.mark.parametrize("vector", [each for each in VECTORS if "command" in each], ids=id_of)

@@ -6,6 +6,7 @@ from typing import Any
 
 from spec.tools.vectors.ids import IDS, JOB_ID, JOB_TEXT, record
 from spec.tools.vectors.msgpack_encoder import Plain, encode, extension, fields, mapping, packed
+from spec.tools.vectors.sessions import SESSIONS
 from spec.tools.vectors.vector import Group
 
 type Step = dict[str, Any]
@@ -317,6 +318,7 @@ REPLICAS = Group(
             (extension(UUID, bytes(range(16))), "75 000102030405060708090a0b0c0d0e0f"),
         ),
         *IDS,
+        SESSIONS,
         attributes(
             "SHARED",
             "The attribute current and the first item of all are one list. The second item is only equal to it",
@@ -339,7 +341,10 @@ REPLICAS = Group(
         bad_batch("KEY-STR", "A key is a str", 4, fields(k=b"1")),
         bad_batch("VALUE-STR", "A value is a str", 4, mapping((b"k", "1"))),
         bad("SNAPSHOT-HEAD", "The byte after the size is missing", "REQUEST-5", snapshot=MARK + bytes(8)),
-        bad("SNAPSHOT-FLAG", "The byte after the size is 2", "REQUEST-5", snapshot=MARK + bytes(8) + b"\2"),
+        bad("SNAPSHOT-FLAG", "The byte after the size is 3", "REQUEST-5", snapshot=MARK + bytes(8) + b"\3"),
+        bad(
+            "SNAPSHOT-SESSIONS-SIZE", "The sessions have no size", "EXECUTE-5", snapshot=MARK + bytes(8) + b"\2"
+        ),
         bad(
             "SNAPSHOT-SIZE",
             "The state is shorter than its size",

@@ -24,7 +24,9 @@ from casty import (
 from casty.cli.node.kv import KeyValue, checked
 from casty.errors import ProtocolError, SerializationError
 from casty.raft.types import Entry, EntryKind, Index, Millis, Term
+from casty.raft_host.apply.sessions import Sessions
 from casty.raft_host.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.raft_host.command_headers import split_header
 from casty.raft_host.entries import is_batch, value_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.protocol.requests import RequestFrame, decode_answers
@@ -278,3 +280,17 @@ def test_invalid_data_is_refused(vector: Vector) -> None:
     [key] = READERS.keys() & vector.keys()
     with pytest.raises((ValueError, SerializationError, ProtocolError)):
         READERS[key](bytes.fromhex(vector[key]))
+
+
+def test_sessions_follow_their_vector() -> None:
+    """[EXECUTE-1, EXECUTE-2, EXECUTE-3, EXECUTE-4, EXECUTE-5]"""
+    [vector] = having("headers", "valid")
+    sessions = Sessions(bytes.__eq__)
+    for entry in vector["headers"]:
+        data = bytes.fromhex(entry["data"])[2:]
+        header, command = split_header(data)
+        assert header.pack() + command == data
+        assert sessions.process(header, command) == entry["runs"], entry["about"]
+        if entry["runs"] and header.session:
+            sessions.record(header, command, ("ok", b"\xc0"))
+    assert b"".join(sessions.save(1 + len(vector["headers"]))).hex() == vector["sessions"]

@@ -232,6 +232,31 @@ def test_redaction_covers_both_hops_of_a_relayed_call_and_its_outcomes(tool: Too
             assert hidden and "secret" not in hidden and b"secret".hex() not in hidden
 
 
+SECRET = pack(Dataclass("Pay", {"card": "secret"}))
+EXECUTE = {"op": "execute", "session": b"s" * 16, "first_unacked": 3, "commands": [[3, b"secret", SECRET, 5.0]]}
+
+
+def test_execute_and_its_results_are_readable(tool: Tool) -> None:
+    """[EXECUTE-6]"""
+    text = "execute session=73737373… first_unacked=3 sequence=3 Pay(card='secret') key='secret'"
+    assert text in tool(ask(1, "$commands", EXECUTE), "-f", 'command.card == "secret"').out
+    answer = reply(1, value={"index": 9, "results": [["ok", pack(7)], ["expired", b""]]})
+    assert "index=9 results=[ok 7, expired]" in tool(answer).out
+
+
+def test_redaction_covers_execute_its_results_and_the_readers_of_the_log(tool: Tool) -> None:
+    frames = [
+        ask(1, "$commands", EXECUTE),
+        reply(1, value={"index": 9, "results": [["ok", SECRET]]}),
+        reply(2, value={"commands": [[9, 1, 1000, 0, SECRET]]}),
+        reply(3, value={"result": "ok", "entries": [{"index": 9, "command": SECRET}]}),
+    ]
+    for frame in frames:
+        assert b"secret".hex() in tool(frame, "-o", "hex").out
+        hidden = tool(frame, "--redact", "*.card", "-o", "hex").out
+        assert hidden and b"secret".hex() not in hidden
+
+
 def test_redaction_covers_optional_fields(tool: Tool) -> None:
     frame = ask(1, value=Dataclass("Pay", {"card?": pack("secret"), "payer?": pack({"card": "secret"})}))
     assert tool(frame, "-o", "hex").out.count(b"secret".hex()) == 2

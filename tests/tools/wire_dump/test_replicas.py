@@ -15,6 +15,7 @@ import pytest
 from casty import ApplicationError, Job, JobContext
 from casty.replicated.store.state_machine import Store
 from casty.testing import Cluster
+from conformance.harness.vectors import sessions
 from conformance.wire.batch import Batch
 from conformance.wire.describe import details
 from conformance.wire.message import Entry, Message, encode, message
@@ -147,6 +148,14 @@ def batch_of(id: str) -> bytes:
     vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text(encoding="utf-8"))["vectors"]
     [vector] = [each for each in vectors if each["id"] == id]
     return bytes.fromhex(vector["entries"][0]["data"])
+
+
+def test_the_headers_of_commands_are_readable(tool: Tool) -> None:
+    """[EXECUTE-1]"""
+    commands, _ = sessions()
+    opened, _, keyed = (tool(encode(append(data)).encode(), "-d3").out for data in commands[:3])
+    assert "open session=61616161… capacity=2 time=1000 version=0" in opened
+    assert "'value': 2} session=61616161… sequence=2 key='order-7' time=1000 version=0" in keyed
 
 
 def test_the_keys_of_operators_and_deploys_are_readable() -> None:

@@ -131,7 +131,7 @@ def _append(data: bytes) -> Request:
 
 def _ask(message: Message) -> Request:
     actor = message.name
-    has_own_outcome = actor == "$log"
+    has_own_outcome = actor in ("$log", "$commands")
     match message["message"]:
         case ["ask" | "send", str(address), _, str(name), bytes(), _] if actor == "$relay":  # SHARD-7
             actor, message_type, has_own_outcome = address, name, True

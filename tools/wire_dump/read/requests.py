@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from conformance.wire.batch import Command
-from conformance.wire.describe import forwarded_commands, logged_commands
+from conformance.wire.describe import forwarded_commands, logged_commands, submitted_commands
 from conformance.wire.extension import Collection
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError, read
@@ -72,9 +72,10 @@ def encoded_request(part: Message) -> Item:
 
 
 def decode_commands(message: Message) -> list[Any]:
-    """Return the values of the application's commands that a frame replicates or forwards (REQUEST-1)."""
+    """Return the values of the application's commands that a frame replicates, forwards or submits."""
     commands = logged_commands(message) + forwarded_commands(message)
-    return [decode_value(Command.split(data).value) for data in commands]
+    values = [each.value for each in map(Command.split, commands) if each.value or each.header is None]
+    return [*map(decode_value, values + submitted_commands(message))]
 
 
 def decode_value(data: Any) -> Any:

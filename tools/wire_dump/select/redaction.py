@@ -3,8 +3,8 @@
 The option takes ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. Replies do not
 name their actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
 contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides
-forwarded commands, the encoded messages and replies of relayed calls, the errors in replies, and the contents
-of REQUESTS and RESPONSES.
+commands and their results, the encoded messages and replies of relayed calls, the errors in replies, and the
+contents of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -92,6 +92,8 @@ def _message(receiver: str, value: Any, redactions: Sequence[tuple[str, str]]) -
         case [_, str(address), *_] if receiver == "$relay":  # SHARD-7
             actors.append(address)
             value = _zeroed(value)
+        case {"commands": items} if receiver == "$commands":  # EXECUTE-6
+            value = value | {"commands": _zeroed(items)}
         case ["client ask" | "client send", *_]:  # SHARD-8
             value = _zeroed(value)
         case _:
@@ -101,10 +103,12 @@ def _message(receiver: str, value: Any, redactions: Sequence[tuple[str, str]]) -
 
 
 def _reply(value: Any) -> Any:
-    """Hide the contents of a relayed call's outcome (SHARD-8). Only its shape tells it from other replies."""
+    """Hide the encoded values in a built-in actor's reply. Only its shape tells it from other replies."""
     match value:
-        case ["reply", bytes(), *_]:
+        case ["reply", bytes(), *_]:  # SHARD-8
             return _zeroed(value)
+        case {"index": _, "results": _} | {"commands": [*_]} | {"result": _, "entries": [*_]}:
+            return _zeroed(value)  # the answers to `execute`, `watch` (EXECUTE-7) and `casty log`
         case ["rejected" | "failed" | "error" as status, *details]:
             return [status, *(HIDDEN for _ in details)]
         case _:
@@ -112,7 +116,9 @@ def _reply(value: Any) -> Any:
 
 
 def _zeroed(value: Any) -> Any:
-    """Return a copy of nested lists in which all bytes are zero."""
+    """Return a copy of nested lists and maps in which all bytes are zero."""
+    if is_dict(value):
+        return {key: _zeroed(item) for key, item in value.items()}
     if is_list(value):
         return [_zeroed(item) for item in value]
     return bytes(len(value)) if isinstance(value, bytes) else value
