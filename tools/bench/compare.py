@@ -66,6 +66,8 @@ GROUPS: Final = {
         Operation("validators", seconds=0.3, setup="echo"),
     ),
     "log": (
+        Operation("execute", seconds=0.2),
+        Operation("execute", 64, seconds=0.2),
         Operation("append", seconds=0.2),
         Operation("append", 64, seconds=0.2),
         Operation("forward", seconds=0.2),

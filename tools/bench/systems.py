@@ -119,7 +119,7 @@ PEERS: Final = (
         "pysyncobj",
         ("log",),
         "pysyncobj",
-        unsupported=("forward",),
+        unsupported=("execute", "forward"),
         note="keeps its log in memory and does not sync",
     ),
     System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
@@ -182,9 +182,9 @@ def is_identical(checkout: Path) -> bool:
 
 def unsupported_workloads(checkout: Path) -> tuple[str, ...]:
     """Return the workloads that another checkout's library is too old to run."""
-    if (checkout / "casty" / "raft_host" / "calls" / "forwarding.py").is_file():
-        return ()
-    return ("forward",)  # a release before 1.6
+    calls = checkout / "casty" / "raft_host" / "calls"
+    modules = {"execute": "command_client.py", "forward": "forwarding.py"}
+    return tuple(workload for workload, module in modules.items() if not (calls / module).is_file())
 
 
 def _library_files(checkout: Path) -> list[Path]:

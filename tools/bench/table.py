@@ -25,6 +25,7 @@ TITLES: Final = {
     ("remote", "dataclasses"): "echo 1,000 dataclasses",
     ("remote", "models"): "echo 200 pydantic models",
     ("remote", "validators"): "echo 40 validated invoices",
+    ("log", "execute"): "execute",
     ("log", "append"): "append_command",
     ("log", "forward"): "append from a follower",
     ("tpcc", "mix"): "TPC-C mix",

@@ -331,7 +331,8 @@ class Follower:
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Dispatcher]:
     async with cluster("member", options) as members:
-        yield Dispatcher({"append": Cluster(members), "forward": Follower(members)})
+        leader = Cluster(members)
+        yield Dispatcher({"execute": leader, "append": leader, "forward": Follower(members)})
 
 
 @asynccontextmanager
@@ -365,6 +366,10 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
         async with node_of(options, number, seeds, folder) as node:
             node.set_apply_callback(lambda command: None)
 
+            async def execute(count: int) -> None:
+                for _ in range(count):
+                    await node.execute(command)
+
             async def append(count: int) -> None:
                 for _ in range(count):
                     if not await node.append_command(command):
@@ -375,14 +380,13 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
                     await node.append_command(command, forward=True)
 
             as_leader = Worker(
-                {"append": append, "lead": lambda _: asyncio.sleep(0)},
+                {"execute": execute, "append": append, "lead": lambda _: asyncio.sleep(0)},
                 role="leader",
                 is_leader=lambda: node.is_leader,
             )
             as_follower = Worker({"forward": forward})
-            yield Dispatcher(
-                {"append": as_leader, "lead": as_leader, "forward": as_follower}, ready=str(node.listen)
-            )
+            workers = dict.fromkeys(("execute", "append", "lead"), as_leader) | {"forward": as_follower}
+            yield Dispatcher(workers, ready=str(node.listen))
 
 
 def certificates(options: Options) -> TLS | None:

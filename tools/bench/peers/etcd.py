@@ -47,7 +47,7 @@ async def log(options: Options) -> AsyncIterator[Worker]:
     put = field(1, key) + field(2, value)
     async with connected(options) as (leader, followers, roles):
         put_on_leader = leader.unary_unary(PUT)
-        workloads = {"append": repeated(lambda: put_on_leader(put))}
+        workloads = dict.fromkeys(("execute", "append"), repeated(lambda: put_on_leader(put)))
         if followers:
             put_on_follower = followers[0].unary_unary(PUT)
             workloads["forward"] = repeated(lambda: put_on_follower(put))
