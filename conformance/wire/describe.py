@@ -267,7 +267,7 @@ def _key_text(key: object) -> str:
 def _result_text(result: object) -> str:
     """Format what has become of a command of `execute` (EXECUTE-3)."""
     match result:
-        case ["ok" | "rejected" as status, bytes(data)]:
+        case [str(status), bytes(data)] if status in ("ok", "rejected"):
             return f"{status} {encoded_text(data)}"
         case [str(status), bytes(data)]:
             return escaped(status) + (f" {value_text(data.decode(errors='replace'))}" if data else "")

@@ -28,6 +28,13 @@ def numbered(session: bytes, sequence: int, key: bytes = b"") -> list[Plain]:
     return [1000, 0, session, sequence, 1, KEY_MILLIS, key]
 
 
+AFTER: list[Plain] = [
+    [6000, 0, 1000, 15],
+    [C, 0, 1, ()],
+    [B, 5, 5, [[5, OK]]],
+    [KEY, [6000, packed(put("z")), OK]],
+]
+
 SESSIONS: dict[str, Any] = {
     "id": "SESSIONS-COPIES",
     "comment": "Which commands run, in a log with retries, idempotency keys and an evicted session",
@@ -49,13 +56,5 @@ SESSIONS: dict[str, Any] = {
         entry("The session has ended", numbered(A, 3), put("evicted")),
         entry("The key has just expired", [6000, 0, B, 5, 5, KEY_MILLIS, KEY], put("z"), runs=True),
     ],
-    "sessions": b"".join(
-        packed(record)
-        for record in (
-            [6000, 0, 1000, 15],
-            [C, 0, 1, []],
-            [B, 5, 5, [[5, OK]]],
-            [KEY, [6000, packed(put("z")), OK]],
-        )
-    ).hex(),
+    "sessions": b"".join(map(packed, AFTER)).hex(),
 }
