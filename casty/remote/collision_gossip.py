@@ -253,10 +253,9 @@ def _parse_report(report: bytes) -> Mapping[str, list[Group]] | None:
     return by_qualname
 
 
-def _subclasses(base: type) -> Iterator[type]:
+def _subclasses(base: type[object]) -> Iterator[type]:
     """Yield the direct and indirect subclasses of `base`, except those defined inside a function."""
-    subclasses: Iterable[type] = subclasses_of(base)
-    for cls in subclasses:
+    for cls in subclasses_of(base):
         if not is_local(cls):
             yield cls
             yield from _subclasses(cls)

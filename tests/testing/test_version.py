@@ -18,7 +18,7 @@ APP = """
 import asyncio
 from dataclasses import dataclass
 from casty import Actor, Job, ReplicatedActor, Request
-from bakery.MODEL import Cake, SoldOut
+from bakery.MODEL import Cake, NoCakeLeft
 
 starts = []
 applied = []
@@ -39,7 +39,7 @@ class Counter(ReplicatedActor[Order | str]):
         if msg == "bake":
             ctx.enqueue(Bake())
         elif msg.cake.name == "none":
-            raise SoldOut("none")
+            raise NoCakeLeft("none")
         else:
             self.cakes.append(msg.cake)
         ctx.reply(self.cakes)
@@ -67,7 +67,7 @@ from dataclasses import dataclass
 from casty import ApplicationError
 from pydantic import BaseModel
 
-class SoldOut(ApplicationError):
+class NoCakeLeft(ApplicationError):
     pass
 
 """
@@ -111,11 +111,11 @@ def modules_of_bakery() -> dict[str, object]:
 
 
 async def order(system: Any, name: object = "pie") -> str:
-    from bakery import Cake, Order, SoldOut
+    from bakery import Cake, NoCakeLeft, Order
 
     try:
         return repr(await system.ref("counter/1").ask(Order(Cake(name=name))))
-    except SoldOut:
+    except NoCakeLeft:
         return "sold out"
 
 
@@ -267,7 +267,7 @@ async def test_restarted_node_reads_a_class_that_it_imports_lazily(cluster: Clus
 
 @pytest.mark.extended
 async def test_error_that_a_node_lacks_arrives_as_the_base_class(cluster: Cluster, release: Release) -> None:
-    burnt = "class Burnt(ApplicationError): pass\nSoldOut = Burnt\n"
+    burnt = "class Burnt(ApplicationError): pass\nNoCakeLeft = Burnt\n"
     await cluster.start(1, release("new", CAKE + burnt))
     web = await cluster.add_node(release("old"))
     with pytest.raises(ApplicationError) as caught:
@@ -320,7 +320,7 @@ async def test_fake_worker_replaces_that_of_a_version(cluster: Cluster, release:
 @pytest.mark.extended
 async def test_run_on_refuses_the_tests_classes(cluster: Cluster, release: Release, bakery: Any) -> None:
     await cluster.start(1, release("old"))
-    for foreign in (bakery, bakery.SoldOut, bakery.Cake("pie")):
+    for foreign in (bakery, bakery.NoCakeLeft, bakery.Cake("pie")):
         with pytest.raises(TypeError, match=r"uses 'foreign', .* import it inside the function"):
             await cluster.run_on("n1", lambda system: asyncio.sleep(0, foreign))  # noqa: B023
 

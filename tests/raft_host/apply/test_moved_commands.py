@@ -157,15 +157,15 @@ async def test_every_member_appends_while_a_deploy_moves_the_class(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 async def test_a_forwarded_command_keeps_its_senders_fields(tmp_path, leader):
-    """[COMMIT-12] If an old leader dropped the new field, `migrate` would replace the sender's value."""
-    migrate = "    @staticmethod\n    def migrate(stored): return {'language': 'de'} | stored\n"
+    """[COMMIT-12] If an old leader dropped the new field, a later default would replace the sender's value."""
     cluster = Cluster()
     system = await cluster.start(3, version(tmp_path / "old", "model"))
-    await cluster.restart(
-        "n1", version(tmp_path / "new", "model", f"{POST}    language: str = 'en'\n{migrate}")
-    )
+    for node, language in (("n1", "en"), ("n3", "de")):
+        model = f"{POST}    language: str = {language!r}\n"
+        await cluster.restart(node, version(tmp_path / language, "model", model))
     await system.transfer_leadership(leader)
     await cluster.run_on("n1", post)
     await cluster.run_on("n3", post)
-    assert await cluster.run_on("n1", read) == [("n1", "en"), ("n3", "de")]
+    for node in ("n1", "n3"):
+        assert await cluster.run_on(node, read) == [("n1", "en"), ("n3", "de")]
     assert await cluster.run_on("n2", read) == [("n1",), ("n3",)]
