@@ -133,7 +133,7 @@ def follow_first(programs: Path, wire_dump: Path, folder: Path) -> None:
                 assert [member.wait() for member in members.values()] == [0, 0, 0]
                 real_names = {}
                 relay = terminals.start(wire_dump, *words)
-            elif words[0] == "auction.py":
+            elif words[0] == "member.py":
                 members[words[1]] = terminals.start(programs / name, *words)
                 ready = expect(members[words[1]], wanted, is_exact=True)
                 if ready and not real_names:

@@ -68,7 +68,9 @@ async def test_every_node_applies_the_command_and_replays_it_after_a_restart(tmp
     applied = [f"{node} {quoted}" for node in ("n1", "n2", "n3")]
     for runs in (1, 2):
         output = await output_of("python nodes.py", tmp_path)
-        assert sorted(output.splitlines()) == sorted(["Hello, cluster!", *applied * runs])
+        total = f"the total is {42 * runs}"
+        assert sorted(output.splitlines()) == sorted(["Hello, cluster!", total, *applied * runs])
+    assert total in README
 
 
 async def test_replicated_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
