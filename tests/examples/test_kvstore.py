@@ -1,4 +1,4 @@
-"""The key-value store example: its deduplication, its replay test, and a leader crash in real processes."""
+"""The key-value store example: its replies, its replay test, and a leader crash in real processes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ import re
 import shutil
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,116 +17,42 @@ import casty
 import kvstore
 import kvstore_replay
 from casty import CommitUncertainError, NotExecutedError, StorageError, SystemStoppedError
-from casty.types import LogPosition
-from kvstore import WINDOW_ENTRIES, Store
+from kvstore import Store
 from tests.cluster.harness import free_port
 from tests.examples.pages import EXAMPLES, block_of, text_of
 from tests.examples.terminal import Terminal, running
 from tests.processes.nodes import BOUND
 
-# ------------------------------------------------------------------------------------------ deduplication
-
-
-def put(store: Store, command_id: str, value: str, *, start_index: int, index: int) -> None:
-    command = {"id": command_id, "start_index": start_index, "action": "put", "key": "x", "value": value}
-    store.apply(command, LogPosition(index, 1))
-
-
-def restored(store: Store) -> Store:
-    """Return a store that had other state before it restored a snapshot of `store`."""
-    other = Store()
-    put(other, "stale", "stale", start_index=0, index=1)
-    other.restore(deepcopy(store.save()))
-    return other
-
-
-@pytest.mark.parametrize("has_restored", [False, True])
-@pytest.mark.parametrize("delay", [2, WINDOW_ENTRIES - 1, WINDOW_ENTRIES, WINDOW_ENTRIES + 1, 10**9])
-def test_a_duplicate_is_ignored_however_late_it_arrives(delay: int, has_restored: bool) -> None:
-    store = Store()
-    put(store, "a", "first", start_index=9, index=10)
-    put(store, "b", "second", start_index=10, index=11)
-    if has_restored:
-        store = restored(store)
-    put(store, "a", "first", start_index=9, index=10 + delay)
-    assert store.values == {"x": "second"}
-
-
-def test_a_command_expires_at_the_end_of_its_window() -> None:
-    store = Store()
-    put(store, "a", "in time", start_index=5, index=5 + WINDOW_ENTRIES)
-    put(store, "b", "too late", start_index=5, index=6 + WINDOW_ENTRIES)
-    assert store.values == {"x": "in time"}
-    assert list(store.results) == ["a"]
-
-
-def test_results_are_bounded_and_the_same_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kvstore, "WINDOW_ENTRIES", 3)
-    store = Store()
-    other = Store()
-    for index in range(1, 20):
-        for each in (store, other):
-            put(each, f"command {index}", "value", start_index=index - 1, index=index)
-        assert other.results == store.results
-        other = restored(store)
-    assert list(store.results) == ["command 16", "command 17", "command 18", "command 19"]
-
-
-class ScriptedLog:
-    """Stands in for a member. Each append commits the command or not, and then raises the scripted error."""
-
-    def __init__(self, store: Store, script: list[tuple[str, Exception | None]]) -> None:
-        self.store = store
-        self.script = script
-        self.commit_index = 0
-        self._delayed: list[dict[str, Any]] = []
-
-    async def append_command(self, command: dict[str, Any], *, forward: bool) -> bool:
-        assert forward
-        event, error = self.script.pop(0)
-        if event == "delayed":
-            self._delayed.append(command)
-        if event == "committed after the window":
-            self._commit(self._delayed.pop())
-            self.commit_index += 2 * WINDOW_ENTRIES
-        if event.startswith("committed"):
-            for each in (*self._delayed, command):
-                self._commit(each)
-        if error is not None:
-            raise error
-        return True
-
-    def _commit(self, command: dict[str, Any]) -> None:
-        self.commit_index += 1
-        self.store.apply(command, LogPosition(self.commit_index, 1))
-
-
-UNCERTAIN = CommitUncertainError("the leader changed")
-REFUSED = NotExecutedError("there is no leader")
-RESTORED = CommitUncertainError("this member restored a snapshot").with_effect("yes")
+# ------------------------------------------------------------------------------------------ one member
 
 
 @pytest.mark.parametrize(
-    ("script", "reply", "value"),
+    ("error", "reply"),
     [
-        ([("lost", REFUSED), ("lost", UNCERTAIN), ("committed", None)], "ok", "new"),
-        ([("delayed", UNCERTAIN), ("committed", None)], "ok", "new"),
-        ([("committed", RESTORED)], "ok", "new"),
-        ([("delayed", UNCERTAIN), ("lost", SystemStoppedError("nothing was done"))], "unknown", "old"),
-        ([("delayed", UNCERTAIN), ("lost", StorageError("the callback has halted"))], "unknown", "old"),
-        ([("delayed", UNCERTAIN), ("committed after the window", None)], "unknown", "new"),
-        ([("delayed", UNCERTAIN)] + [("lost", REFUSED)] * (kvstore.MAX_ATTEMPTS - 1), "unknown", "old"),
+        (NotExecutedError("there is no leader"), "error"),
+        (SystemStoppedError("nothing was done"), "error"),
+        (StorageError("the callback has halted").with_effect("no"), "error"),
+        (CommitUncertainError("the leader has not answered"), "unknown"),
+        (CommitUncertainError("this member has not applied it").with_effect("yes"), "unknown"),
     ],
 )
-async def test_a_retried_write_never_reports_a_false_result(
-    script: list[tuple[str, Exception | None]], reply: str, value: str
-) -> None:
+async def test_a_failed_write_is_an_error_only_if_it_had_no_effect(error: Exception, reply: str) -> None:
+    system = AsyncMock()
+    system.execute.side_effect = error
+    assert await kvstore.answer(system, Store(), "cas x old new") == f"{reply}: {error}"
+    system.execute.assert_awaited_once()  # a second call would be a second command
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+async def test_a_snapshot_replaces_the_values(tmp_path: Path) -> None:
+    async with casty.embedded(tmp_path, Store().attach) as system:
+        assert await kvstore.write(system, action="put", key="x", value="saved") == "ok"
+        assert await system.create_snapshot()
     store = Store()
-    store.values["x"] = "old"
-    log: Any = ScriptedLog(store, list(script))
-    assert (await kvstore.answer(log, store, "cas x old new")).startswith(reply)
-    assert store.values == {"x": value}
-    assert log.script == []
+    store.values["stale"] = "stale"
+    async with casty.embedded(tmp_path, store.attach):
+        assert store.values == {"x": "saved"}
 
 
 # ------------------------------------------------------------------------------------------ the replay test
@@ -145,9 +70,8 @@ HALTING_EDITS = {
     "a renamed action": ('"action": "cas"', '"action": "swap"'),
 }
 HARMFUL_EDITS = {
-    "a shorter window": ("WINDOW_ENTRIES = 10_000", "WINDOW_ENTRIES = 2"),
-    "no deduplication": ('if command["id"] in self.results:', "if False:"),
-    "a restore that drops the values": ('snapshot["values"]', 'snapshot.get("data", {})'),
+    "a cas that ignores the old value": ("self.values.get(key) != expected", "False"),
+    "a restore that drops the values": ('(data)["values"]', '(data).get("data", {})'),
 }
 
 
@@ -196,7 +120,7 @@ async def test_a_new_recording_can_be_replayed(tmp_path: Path) -> None:
     await kvstore_replay.record(tmp_path)
     store = Store()
     async with casty.embedded(tmp_path / "log", store.attach):
-        assert store.values == {"size": "small", "color": "green", "shape": "square"}
+        assert store.values == {"size": "small", "color": "green"}
     assert kvstore_replay.describe(store) == (tmp_path / "state.json").read_text()
 
 

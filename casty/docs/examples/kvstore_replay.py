@@ -18,22 +18,18 @@ RECORDING = Path(__file__).with_name("kvstore_log.zip")
 
 
 def describe(store: Store) -> str:
-    return json.dumps({"values": store.values, "results": store.results}, indent=2)
+    return json.dumps(store.values, indent=2)
 
 
 async def record(folder: Path) -> None:
     store = Store()
     async with casty.embedded(folder / "log", store.attach) as system:
-        await write(system, store, action="put", key="size", value="small")
+        await write(system, action="put", key="size", value="small")
         await system.create_snapshot()
         # Only the commands after the snapshot are replayed, so every kind of command must appear below.
-        await write(system, store, action="put", key="color", value="red")
-        await write(system, store, action="cas", key="color", expected="red", value="green")
-        await write(system, store, action="cas", key="color", expected="red", value="blue")
-        duplicate = {"id": "1", "start_index": 0, "action": "put", "key": "shape", "value": "round"}
-        await system.append_command(duplicate, forward=True)
-        await write(system, store, action="put", key="shape", value="square")
-        await system.append_command(duplicate, forward=True)
+        await write(system, action="put", key="color", value="red")
+        await write(system, action="cas", key="color", expected="red", value="green")
+        await write(system, action="cas", key="color", expected="red", value="blue")
     (folder / "state.json").write_text(describe(store), encoding="utf-8")
 
 
