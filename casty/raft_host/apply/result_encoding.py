@@ -13,7 +13,7 @@ from casty.errors import ApplicationError, CastyError
 from casty.raft_host.command_results import CommandResult, Status
 from casty.runtime.failure_policy import rejection_in
 from casty.runtime.message_types import replies_with_none
-from casty.serialization.application_errors import text_only
+from casty.serialization.application_errors import text_only, text_only_warning
 
 type Encode = Callable[[object], bytes]
 
@@ -36,12 +36,15 @@ def result_of_return(
         return Status.LOST, packable(f"its result cannot be sent: {problem}")[:_REASON_MAX].encode()
 
 
-def result_of_rejection(encode: Encode, error: BaseException | None) -> CommandResult:
+def result_of_rejection(
+    encode: Encode, error: BaseException | None, warn: Callable[[str], None]
+) -> CommandResult:
     """Return the result of a rejected command. `error` is None if the callback has skipped it in a replay."""
     rejection = None if error is None else rejection_in(error)
     if rejection is None:
         rejection = ApplicationError("the apply callback rejected the command before a restart")
     try:
         return Status.REJECTED, encode(rejection)
-    except CastyError:
+    except CastyError as problem:
+        warn(text_only_warning("the apply callback", rejection, problem))
         return Status.REJECTED, encode(text_only(rejection))

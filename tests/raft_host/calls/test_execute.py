@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -14,6 +14,7 @@ from casty import (
     ApplicationError,
     ApplyError,
     CommitUncertainError,
+    IdempotencyKeyReusedError,
     MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
@@ -22,6 +23,7 @@ from casty import (
     SerializationError,
     StorageError,
 )
+from casty.raft_host.apply import sessions
 from casty.raft_host.calls.command_protocol import COMMANDS_MAX
 from casty.types import LogPosition, Stamp
 from tests.raft_host.desks import (
@@ -270,3 +272,63 @@ async def test_lasting_overload_is_refused_instead_of_making_every_call_uncertai
     assert late["ok"] >= 60
     assert late["ok"] + late[OverloadedError, "no"] >= 290
     assert len(desks["n1"].names) <= 21 + len(ends) - ends.count((OverloadedError, "no"))
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+async def test_one_request_may_have_more_results_than_the_sessions_keep(cluster, monkeypatch, node):
+    monkeypatch.setattr(sessions, "RESULT_BYTES_MAX", 1 << 20)
+    system = await cluster.start(3, lambda system: system.set_apply_callback(lambda size: bytes(size)))
+    await system.transfer_leadership("n1")
+
+    async def execute_all(system):
+        results = await asyncio.gather(*(system.execute(1 << 20, timeout=60) for _ in range(20)))
+        return [len(result) for result in results]
+
+    assert await cluster.run_on(node, execute_all) == [1 << 20] * 20
+
+
+async def test_large_results_do_not_overfill_the_keys(cluster, monkeypatch):
+    """[EXECUTE-4] The leader admits all these keys before it knows their results."""
+    monkeypatch.setattr(sessions, "KEY_BYTES_MAX", 15_000)
+    await cluster.start(1, lambda system: system.set_apply_callback(lambda size: bytes(size)))
+
+    async def execute_twice(system):
+        first = await asyncio.gather(*(system.execute(10_000, idempotency_key=key) for key in "abc"))
+        assert first == [bytes(10_000)] * 3
+        assert await system.execute(10_000, idempotency_key="b") == bytes(10_000)
+        with pytest.raises(ResultLostError, match="no room for its result"):
+            await system.execute(10_000, idempotency_key="c")
+
+    await cluster.run_on("n1", execute_twice)
+
+
+@dataclass(frozen=True)
+class PayByReference:
+    reference: str
+    details: dict[str, int] = field(compare=False)
+
+
+async def test_a_key_compares_every_field_but_not_the_order_of_a_dict(cluster):
+    """[EXECUTE-4]"""
+
+    def apply(command: PayByReference):
+        return command.details["cents"]
+
+    async def pay(system):
+        for details in ({"cents": 1, "fee": 0}, {"fee": 0, "cents": 1}):
+            assert await system.execute(PayByReference("a", details), idempotency_key="k") == 1
+        with pytest.raises(IdempotencyKeyReusedError):
+            await system.execute(PayByReference("a", {"cents": 999, "fee": 0}), idempotency_key="k")
+
+    await cluster.start(1, lambda system: system.set_apply_callback(apply))
+    await cluster.run_on("n1", pay)
+
+
+async def test_a_rejection_that_cannot_be_sent_arrives_as_text_with_a_warning(cluster, caplog):
+    def apply(command):
+        raise TurnedAwayError(threading.Lock(), 1)
+
+    await cluster.start(1, lambda system: system.set_apply_callback(apply))
+    with pytest.raises(ApplicationError):
+        await cluster.run_on("n1", lambda system: system.execute(1))
+    assert [each.levelname for each in caplog.records if "TurnedAwayError" in each.getMessage()] == ["WARNING"]
