@@ -152,6 +152,20 @@ def test_a_snapshot_that_repeats_its_shared_objects_stays_readable():
     assert first == [1]
 
 
+@dataclass
+class ItemWithTray:
+    def __post_init__(self):
+        self.tray = []
+
+
+def test_an_object_that_a_constructor_builds_cannot_have_a_second_holder():
+    item = ItemWithTray()
+    first, second = restored([item, item])
+    assert first is second
+    with pytest.raises(SerializationError, match=r"ItemWithTray\.tray is also held elsewhere"):
+        knowing().encode_state([item, item.tray])
+
+
 def test_an_object_that_a_decode_function_would_copy_is_refused():
     system = knowing(Bag, encode=lambda bag: bag.items, decode=lambda items: Bag(copy.copy(items)))
     items = [1]

@@ -20,6 +20,15 @@ class Cart:
     items: list[str] = field(default_factory=list)
 
 
+@dataclass
+class KanbanBoard:
+    carts: list[Cart]
+
+    def __post_init__(self):
+        self.columns = [[], []]
+        self.first_carts = self.carts[:1]
+
+
 class Copier:
     def __init__(self, items):
         self.items = list(items)
@@ -34,6 +43,7 @@ def program(migrate=None, **attributes):
 
     def setup(system):
         system.register_type(Cart)
+        system.register_type(KanbanBoard)
         system.register_type(Copier, encode=lambda copier: copier.items, decode=Copier)
         system.register_type(PurePosixPath, encode=str, decode=PurePosixPath)
         system.replicate("it", kind)
@@ -261,3 +271,37 @@ async def test_a_new_version_that_would_split_an_object_needs_migrate(world):
         await world.deploy(program(**{"carts": {}, "current": None, "a": [], "b": []} | attributes))
         with pytest.raises(ActorFailedError, match=text):
             await world.ask("it", ADD_TEA)
+
+
+def hold_column(self, board):
+    self.current, self.other = board, board.columns[0]
+
+
+def hold_column_in_a_row(self, board):
+    self.rows["a"] = board, board.columns[0]
+
+
+def give_column_to_another_board(self, board):
+    self.current, self.other = board, KanbanBoard([])
+    self.other.columns[0] = board.columns[0]
+
+
+@pytest.mark.parametrize("change", [hold_column, hold_column_in_a_row, give_column_to_another_board])
+async def test_an_object_that_a_constructor_builds_cannot_have_a_second_holder(world, change):
+    """[ACTOR-41]"""
+    await world.start(SHOP)
+    with pytest.raises(ActorFailedError, match=r"a list in KanbanBoard\.columns is also held elsewhere"):
+        await world.ask("it", do(lambda self, ctx: change(self, KanbanBoard([]))))
+
+
+async def test_a_record_with_recomputed_attributes_and_the_objects_in_its_fields_can_be_shared(world):
+    """[ACTOR-41]"""
+
+    def share(self, ctx):
+        self.current = Cart()
+        self.spare = self.other = KanbanBoard([self.current])
+
+    await world.start(SHOP)
+    await world.ask("it", do(share))
+    await world.ask("it", ADD_TEA)
+    assert await world.ask("it", read(lambda self, ctx: self.other.first_carts[0].items)) == ["tea"]
