@@ -41,12 +41,15 @@ def test_node_options_match_the_constructor() -> None:
 
 
 @pytest.mark.parametrize(("value", "is_on"), [("1", True), ("True", True), ("0", False), ("", False)])
-def test_the_environment_can_turn_insecure_on(value: str, is_on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_can_turn_insecure_on_by_default(
+    value: str, is_on: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CASTY_INSECURE", value)
     assert node_of(DistributedActorSystem("127.0.0.1", 0)).options.insecure is is_on
     assert node_of(DistributedActorSystem("127.0.0.1", 0, insecure=True)).options.insecure
+    assert not node_of(DistributedActorSystem("127.0.0.1", 0, insecure=False)).options.insecure
     with pytest.raises(TypeError, match="insecure"):
-        DistributedActorSystem("127.0.0.1", 0, insecure=None)  # type: ignore[arg-type]
+        DistributedActorSystem("127.0.0.1", 0, insecure="no")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
