@@ -130,6 +130,23 @@ async def test_a_non_member_of_a_stopped_cluster_does_not_prevent_formation():
                 await n1.wait_ready(BOUND)
 
 
+@pytest.mark.extended
+async def test_late_nodes_form_no_second_cluster_under_a_seed_that_belongs_to_the_first(tmp_path):
+    """FORM-16."""
+    async with client(node_id="seed") as seed:
+        async with (
+            node(seed, size=2, node_id="n1", persistence_dir=tmp_path / "n1"),
+            node(seed, size=2, node_id="n2", persistence_dir=tmp_path / "n2"),
+        ):
+            await until(lambda: seed.leader_id)
+        await asyncio.sleep(5)
+        async with (
+            node(seed, size=2, node_id="n3", persistence_dir=tmp_path / "n3") as n3,
+            node(seed, size=2, node_id="n4", persistence_dir=tmp_path / "n4"),
+        ):
+            assert "its seed seed belongs to an existing cluster" in await why_not_ready(n3)
+
+
 @pytest.mark.real_time
 async def test_the_file_counts_only_for_its_cluster_name_unless_it_is_damaged(tmp_path):
     met = frozenset({MetMember("n2", "10.0.0.2:8001")})
