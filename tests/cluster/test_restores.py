@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from casty import DistributedActorSystem, NotExecutedError
+from casty.base import platform
 from casty.cli.main import main
 from casty.network.cluster_binding import ClusterBinding
 from casty.node.address import Address
@@ -78,6 +79,32 @@ async def test_restored_cluster_issues_new_sessions_and_fencing_tokens(
     await recover(tmp_path / "newer")
     async with member(port, tmp_path / "newer") as n1:
         assert tokens[0] < tokens[1] < await token(n1)
+
+
+@pytest.mark.extended
+async def test_fencing_tokens_rise_after_a_restart_in_memory() -> None:
+    """[ACTOR-50]"""
+    async with member(0, None) as n1:
+        before = [await token(n1) for _ in range(20)]
+    await asyncio.sleep(0.01)
+    async with member(0, None) as n1:
+        assert await token(n1) > max(before)
+
+
+@pytest.mark.extended
+async def test_fencing_tokens_rise_after_a_recovery_with_a_slow_clock(tmp_path: Path, monkeypatch) -> None:
+    """[ACTOR-50], RESTORE-1"""
+    async with member(0, tmp_path / "old") as n1:
+        await note(n1, "first")
+    await recover(tmp_path / "old")
+    shutil.copytree(tmp_path / "old", tmp_path / "new")
+    async with member(0, tmp_path / "old") as n1:
+        lost = [await token(n1) for _ in range(20)]
+    with monkeypatch.context() as patch:
+        patch.setattr(type(platform.current()), "time", lambda self: 10.0**9)
+        await recover(tmp_path / "new")
+    async with member(0, tmp_path / "new") as n1:
+        assert await token(n1) > max(lost)
 
 
 @pytest.mark.extended
