@@ -445,8 +445,39 @@ def test_node_whose_only_segment_was_deleted_starts_empty_only_on_request(tmp_pa
     assert run_node(directory) == 0
 
 
+def test_a_killed_node_refuses_a_log_that_has_lost_acknowledged_writes(tmp_path: Path) -> None:
+    """[STORE-33] A copy of a running node's directory is what `kill -9` leaves."""
+    killed = tmp_path / "killed"
+
+    async def write_and_copy():
+        async with casty.embedded(tmp_path / "data", lambda system: system.set_apply_callback(id)) as system:
+            for number in range(20):
+                await system.append_command(number)
+            shutil.copytree(tmp_path / "data", killed)
+
+    run(write_and_copy())
+    content = (killed / FIRST).read_bytes()
+    (killed / FIRST).write_bytes(content[: scan(content).records[-5].offset])
+    assert "the end of the log is missing" in refusal_of(killed)
+
+
+def test_a_failed_write_of_the_marker_does_not_disable_it(tmp_path: Path, caplog) -> None:
+    """[STORE-33]"""
+    store = FileStorage.open(tmp_path, ME)
+    store.load()
+    (tmp_path / MARKER).mkdir()
+    store.mark_end()
+    (tmp_path / MARKER).rmdir()
+    store.write([append(1, *commands(3))])
+    store.mark_end()
+    store.close()
+    assert "cannot record where the log ends" in caplog.text
+    (tmp_path / FIRST).unlink()
+    assert "the log is missing" in load_error(tmp_path)
+
+
 def test_snapshot_that_holds_lost_entries_is_kept(tmp_path: Path) -> None:
-    """[STORE-34] The node has crashed, so there is no shutdown marker to reveal the loss."""
+    """[STORE-34] The shutdown marker, which would reveal the loss, is gone too."""
     directory = tmp_path / "data"
     run_node(directory, writes=10, take_snapshot=True)
     (directory / MARKER).unlink()
