@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import contextvars
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Generator, Hashable
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -51,6 +52,8 @@ class Excess:
         self._by_actor = Counter[str]()
         self._deferred: dict[Connection, Frame] = {}
         """The next frame of each connection that is not being read. The connections take turns."""
+        self._lifted = Counter[str]()
+        """The number of `lifted_limit` blocks that are running for each node id."""
         self._is_resume_due = False
         self._context = contextvars.copy_context()
 
@@ -73,9 +76,21 @@ class Excess:
             return False
         if frame.name in self.awaiting_turn:
             return True
+        if connection.node_id in self._lifted and connection.may_send_internal:
+            return False
         if self.total < TOTAL_BYTES_MAX and self._by_peer[_peer_of(connection)] < PEER_BYTES_MAX:
             return False
         return connection in self._by_connection or frame.name in self._by_actor
+
+    @contextmanager
+    def lifted_limit(self, node_id: str) -> Generator[None]:
+        """Read a node's connections during a block, however much excess it has."""
+        _count(self._lifted, node_id, 1)
+        self._resume_soon()
+        try:
+            yield
+        finally:
+            _count(self._lifted, node_id, -1)
 
     def defer(self, connection: Connection, frame: Frame) -> None:
         """Stop reading from a connection until there is room for `frame`."""
@@ -103,6 +118,9 @@ class Excess:
 
     def _release(self, connection: Connection, actor: str, size: int) -> None:
         self._add(connection, actor, -size)
+        self._resume_soon()
+
+    def _resume_soon(self) -> None:
         if self._deferred and not self._is_resume_due:
             self._is_resume_due = True
             # An actor's task calls this. The socket would keep that actor's context variables for all reads.
