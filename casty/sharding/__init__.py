@@ -9,6 +9,7 @@ constructor to `on_stop`. Only the table and the leases are in the log; calls ne
 - `tables` keeps a local copy of a table, and checks that the store format allows distributed actors.
 - `caller` carries calls to the owner of their shard. `call_queue` decides when a call may be sent, and
   `calls` defines its wire form. `unconfirmed` bounds the sends that no host has accepted yet.
+  `local_instance` shows the detector of deadlocks whom a caller waits for.
 - `host` holds a host's lease, and `leased_shards` opens and closes shards under that lease, as `plan`
   decides. `shard` runs the actors, and `handover` passes on the sends that a stopping host has not begun.
 - `relay` makes calls on behalf of clients, and `client_calls` decodes them on the host. `relay_protocol`

@@ -3,6 +3,9 @@
 The old owner releases a shard as usual, but keeps these *leftovers* and its lease. The next owner asks every
 leaving host to hand over the shard's leftovers, and accepts no other caller until each has answered. The
 leftovers thus reach the new instances ahead of all the calls that the old owner has refused.
+
+The old owner is about to exit, so a handover cannot wait for room in a mailbox. Until it is over, the hosts
+read each other's connections whatever their excess (`casty.network.excess`).
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.protocol.shard_table import shard_of
 from casty.sharding.calls import Call, Operation, message_name
+from casty.sharding.tables import TableCopy
 
 BATCH_SIZE: Final = 1000
 """The number of leftovers of one shard that are in flight at a time. Each needs a task."""
@@ -38,33 +42,43 @@ class Leftover(NamedTuple):
 class Handover:
     """Keeps a host's leftovers of one actor type during one lease, and exchanges them with the other hosts."""
 
-    def __init__(self, remote: RemoteMessaging, actor_type: str, on_lost: Callable[[], None]) -> None:
-        """`on_lost` is called for each leftover that becomes a dead letter."""
+    def __init__(self, remote: RemoteMessaging, copy: TableCopy, on_lost: Callable[[], None]) -> None:
+        """`copy` lists the type's hosts. `on_lost` is called for each leftover that becomes a dead letter."""
         self._remote = remote
         self._node = remote.node
-        self._actor_type = actor_type
+        self._copy = copy
         self._on_lost = on_lost
         self._leftovers: dict[int, deque[Leftover]] = {}
         self.transfer_count = 0
         """The number of shards whose leftovers are on their way."""
         self._is_closed = False
+        self._lifted_limits = contextlib.ExitStack()
+        """Keeps this node reading the other hosts for as long as it has leftovers for them."""
 
     @property
     def has_leftovers(self) -> bool:
         """Whether there are leftovers that no host has asked for yet."""
         return bool(self._leftovers)
 
+    @property
+    def _is_idle(self) -> bool:
+        return not self._leftovers and not self.transfer_count
+
     def keep(self, key: str, leftover: Leftover) -> bool:
         """Keep a send for the next owner of the actor `key` and return True, or report it and return False."""
         if self._is_closed:
             self._report_lost([leftover])
             return False
+        if self._is_idle and self._copy.table is not None:
+            for host in self._copy.table.hosts:
+                self._lifted_limits.enter_context(self._remote.mesh.excess.lifted_limit(host))
         self._leftovers.setdefault(shard_of(key), deque()).append(leftover)
         return True
 
     def close(self) -> None:
         """Turn the leftovers that nobody has asked for, and all later ones, into dead letters."""
         self._is_closed = True
+        self._lifted_limits.close()
         while self._leftovers:
             self._report_lost(self._leftovers.pop(next(iter(self._leftovers))))
 
@@ -74,8 +88,9 @@ class Handover:
         This needs no timeout, because a leaving host closes its connections at its shutdown deadline.
         """
         for host in hosts:
-            with contextlib.suppress(CastyError):  # that host reports what it could not hand over
-                await self._call(host, f"{self._actor_type}/{shard}", "hand over", token, shard)
+            # That host reports what it could not hand over.
+            with contextlib.suppress(CastyError), self._remote.mesh.excess.lifted_limit(host):
+                await self._call(host, f"{self._copy.name}/{shard}", "hand over", token, shard)
 
     async def transfer(self, shard: int, owner: str, token: int) -> None:
         """Send a shard's leftovers to its new `owner`, in order, and wait until that has confirmed them."""
@@ -101,6 +116,8 @@ class Handover:
                     break
         finally:
             self.transfer_count -= 1
+            if self._is_idle:
+                self._lifted_limits.close()
             self._report_lost(leftovers)
 
     async def _send(self, leftover: Leftover, owner: str, token: int) -> bool:

@@ -344,3 +344,94 @@ async def test_an_overloaded_actor_still_answers_some_asks_of_a_client(cluster, 
     late = Counter(map(type, outcomes[100:]))
     assert late[int] >= 15
     assert late[MailboxFullError] > 0
+
+
+# Full mailboxes in a handover.
+
+
+class ClosedGate(Actor[int]):
+    """Never finishes its first message, so that the later ones stay excess."""
+
+    mailbox = Mailbox(1)
+
+    async def receive(self, msg: int, ctx: Context[int]) -> None:
+        await asyncio.sleep(HOUR)
+
+
+@pytest.mark.parametrize("paused", ["neither", "old", "new"])
+async def test_a_handover_does_not_wait_for_room_in_a_mailbox(cluster, monkeypatch, paused):
+    """[ACTOR-112] SHARD-9: That holds even if another actor has made one host stop reading the other."""
+    monkeypatch.setattr(Room, "mailbox", Mailbox(2))
+    monkeypatch.setattr(excess, "PEER_BYTES_MAX", 10_000)
+    journal = Journal()
+    letters: list[DeadLetter] = []
+
+    async def set_up(system: DistributedActorSystem) -> None:
+        journal.host(system)
+        await system.spawn(ClosedGate, name="gate")
+
+    system = await cluster.start(1)
+    for _ in range(2):
+        await cluster.add_node(set_up, shutdown_timeout=1, on_dead_letter=letters.append)
+    await asyncio.sleep(3)
+    ref = room(system, "a")
+    old = await host_of(ref)
+    (new,) = {"n2", "n3"} - {old}
+    sender, reader = (old, new) if paused == "old" else (new, old)
+
+    async def flood(system: DistributedActorSystem) -> None:
+        for number in range(30):
+            await system.ref("gate", ClosedGate, node=reader).send(number)
+
+    if paused != "neither":
+        await cluster.run_on(sender, flood)
+    await ref.send(Note(-1, HOUR))
+    await asyncio.sleep(0.5)
+    await cluster.run_on(old, lambda system: send_notes(room(system, "a"), range(100), 0.5))
+    await cluster.stop(old)
+    await asyncio.sleep(60)
+    assert journal.notes["a"] == list(range(100))
+    assert [letter for letter in letters if letter.address != "gate"] == []
+
+
+# Cycles of full mailboxes.
+
+
+@pytest.mark.parametrize("boss", ["distributed", "ordinary"])
+@pytest.mark.parametrize("verb", ["send", "ask"])
+async def test_full_mailboxes_of_distributed_actors_do_not_deadlock(cluster, monkeypatch, boss, verb):
+    """[ACTOR-5] A worker returns two results for each job, while its boss is still handing out jobs."""
+    monkeypatch.setattr(unconfirmed, "SENDS_MAX", 5)
+    results: list[int] = []
+
+    class ResultReturner(Actor[tuple[str, int]]):
+        mailbox = Mailbox(2)
+
+        def __init__(self, key: str = "", lease: Lease | None = None) -> None:
+            pass
+
+        async def receive(self, msg: tuple[str, int], ctx: Context[tuple[str, int]]) -> None:
+            match msg:
+                case "start", count:
+                    for number in range(count):
+                        await getattr(ctx.system.ref("stage/worker", ResultReturner), verb)(("job", number))
+                case "job", number:
+                    for result in (2 * number, 2 * number + 1):
+                        await boss_of(ctx.system).send(("result", result))
+                    ctx.reply(None)
+                case _, number:
+                    results.append(number)
+
+    def boss_of(system):
+        if boss == "ordinary":
+            return system.ref("boss", ResultReturner, node="n1")
+        return system.ref("stage/boss", ResultReturner)
+
+    async def set_up(system: DistributedActorSystem) -> None:
+        system.distribute("stage", ResultReturner)
+        await system.spawn(ResultReturner, name="boss")
+
+    system = await cluster.start(1, set_up)
+    await boss_of(system).send(("start", 50))
+    await asyncio.sleep(3)
+    assert results == list(range(100))
