@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorSystem, Context, Mailbox
+from casty import Actor, ActorSystem, Context, Mailbox, WaitTimeoutError
 from casty.dead_letters import DeadLetter
 from casty.testing import run
 
@@ -155,3 +155,95 @@ def test_handler_that_waits_for_another_actors_on_stop_is_released() -> None:
 
     run(main)
     assert notes == ["released"]
+
+
+@pytest.mark.parametrize("has_rally", [False, True], ids=["alone", "beside a cycle"])
+def test_straight_pipeline_is_not_taken_for_a_cycle(has_rally: bool) -> None:
+    """[ACTOR-26] Every stage is busy early, and two other actors may exchange a message forever."""
+    done: list[str] = []
+
+    class RallyPlayer(Actor[Any]):
+        async def receive(self, partner: Any, ctx: Context[Any]) -> None:
+            await asyncio.sleep(0.001)
+            await partner.send(ctx.self_ref)
+
+    async def main() -> float:
+        async with ActorSystem() as system:
+            stages = [await system.spawn(Stage, done, 0.001) for _ in range(40)]
+            for _ in range(50):
+                await stages[0].send(stages[1:])
+            if has_rally:
+                await (await system.spawn(RallyPlayer)).send(await system.spawn(RallyPlayer))
+            began = now()
+        return now() - began
+
+    assert run(main) < 1
+    assert len(done) == 50
+
+
+@pytest.mark.parametrize("size", [None, 200], ids=["unbounded", "bounded"])
+def test_leaving_the_block_raises_if_the_timeout_drops_a_backlog(size: int | None) -> None:
+    """[ACTOR-26]"""
+    done: list[str] = []
+
+    async def main() -> None:
+        async with ActorSystem(mailbox_size=size) as system:
+            mailer = await system.spawn(Stage, done, 0.3, name="mailer")
+            for _ in range(100):
+                await mailer.send([])
+
+    with pytest.raises(WaitTimeoutError, match="dropped 66 of the messages, because actor mailer did not"):
+        run(main)
+    assert len(done) == 33
+
+
+@pytest.mark.parametrize("has_next_stage", [False, True])
+def test_backlog_that_ends_just_in_time_raises_only_if_its_results_are_dropped(has_next_stage: bool) -> None:
+    """[ACTOR-26] The newer stage stops after nine tenths of the timeout."""
+
+    async def main() -> bool:
+        try:
+            async with ActorSystem() as system:
+                first = await system.spawn(Stage, [])
+                route = [await system.spawn(Stage, [], 0)] if has_next_stage else []
+                for _ in range(95):
+                    await first.send(route)
+        except WaitTimeoutError:
+            return True
+        return False
+
+    assert run(main) == has_next_stage
+
+
+@pytest.mark.parametrize("size", [None, 2], ids=["unbounded", "bounded"])
+def test_own_messages_and_timers_are_no_backlog(size: int | None) -> None:
+    """[ACTOR-26]"""
+
+    class EagerPoller(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            for _ in range(5):
+                await ctx.self_ref.send(msg)
+                ctx.send_after(0.1, msg)
+            await asyncio.sleep(3)
+
+    async def main() -> int:
+        async with ActorSystem(mailbox_size=size) as system:
+            await (await system.spawn(EagerPoller)).send("poll")
+            await asyncio.sleep(1)
+        return system.dead_letter_count
+
+    assert run(main) > 10
+
+
+def test_dropped_backlog_does_not_raise_if_a_hook_receives_it() -> None:
+    """[ACTOR-26]"""
+    letters: list[DeadLetter] = []
+
+    async def main() -> None:
+        async with ActorSystem(on_dead_letter=letters.append) as system:
+            mailer = await system.spawn(Stage, [], 0.3)
+            for _ in range(100):
+                await mailer.send([])
+
+    run(main)
+    assert len(letters) == 66
