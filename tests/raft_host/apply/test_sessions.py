@@ -20,7 +20,7 @@ from casty import (
 from casty.raft_host.apply import sessions
 from casty.raft_host.command_headers import Header, split_header
 from tests.cluster.harness import BOUND
-from tests.raft_host.desks import Desks, DrawNumber, NumberDesk, TurnedAwayError, draw, outcome, until
+from tests.raft_host.desks import Desks, DrawNumber, NumberDesk, SlowDesk, TurnedAwayError, draw, outcome, until
 
 SESSION = b"s" * 16
 
@@ -190,3 +190,12 @@ async def test_a_restore_keeps_the_keys_of_its_backup_and_misleads_no_reader(tmp
         assert (await anext(system.commands(after=kept)))[0] == DrawNumber("cod")
         with pytest.raises(CursorExpiredError):
             await anext(system.commands(after=lost))
+
+
+@pytest.mark.extended
+async def test_a_reused_key_is_refused_even_if_the_member_lags(cluster):
+    """[EXECUTE-4] A timeout in the wait for the local state would report the command as committed."""
+    desks = await Desks.start(cluster, SlowDesk)
+    desks["n2"].seconds = 10
+    await desks.execute("n1", "ale", idempotency_key="k")
+    assert await desks.execute("n2", "bun", idempotency_key="k") == (IdempotencyKeyReusedError, "no")
