@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from casty import ApplicationError, DistributedActorSystem, Request
@@ -19,8 +19,8 @@ PADDING_MAX: Final = 30_000
 
 @dataclass(frozen=True)
 class Post(Request[tuple[int, int, bytes]]):
-    number: int = field(compare=False)
-    """Identifies the call. A retry has another number, but is equal."""
+    number: int
+    """The position of its first call among all calls. Only a retry with an idempotency key repeats it."""
     amount: int
     padding: int = 0
 

@@ -69,12 +69,14 @@ class Calls:
         key = None
         if not is_append and rng.random() < self._key_share:
             key = f"key {number}"
+            # While the table of keys is full, a call with an uncertain attempt can learn nothing, and waits.
+            timeout = timeout or 20.0
             earlier = [call for call in self.made[-rng.choice((5, 30, 200)) :] if call.key]
             if earlier and rng.random() < 0.6:
                 first = rng.choice(earlier)
                 key = first.key
                 if rng.random() < 0.8:
-                    command = Post(number, first.command.amount, first.command.padding)
+                    command = first.command
         call = Call(command, ledger or source, key, is_append, self._now(), len(self._history.runs))
         self.made.append(call)
         try:

@@ -75,7 +75,6 @@ class Scenario:
             key_seconds=rng.choice((1.0, 4.0, 1000.0)),
             key_bytes_max=sessions.KEY_BYTES_MAX,
             has_right_clocks=rng.random() < 0.8,
-            forgets_results=bool(small_limits & {"SESSIONS_MAX", "RESULT_BYTES_MAX"}),
         )
         self._cluster = Cluster()
         self._history = history = History()
