@@ -87,7 +87,7 @@ WRITES = {
     "delete change STAMP of it",
     "job STAMP of it/a in $jobs/Mail",
     "$jobs/Mail table 0[job STAMP]: Mail(to='ann') of it/a id=UUID, timeout 60,000 ms, max_attempts nil, "
-    "max_crashes 5, key 'it/a'",
+    "max_crashes 20, key 'it/a'",
     "$jobs/Mail table 3[key 'it/a']: slots 0, next job STAMP, backlog 1",
     "$jobs/Mail table 4[key 'it/a', job STAMP]: waiting",
     "$jobs/Mail table 5[key 'it/a', count 2]: waiting",
