@@ -14,9 +14,10 @@ from casty.raft_host.members.poison_messages import PoisonDetector
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.admission import priority_of
-from casty.replicated.leader.delivery import Delivery, Problem
+from casty.replicated.leader.delivery import Delivery, LateActors, Problem, TimerCheck, TimersDueError
 from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline
+from casty.replicated.leader.timers import Timers
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import keys as store_keys
@@ -36,8 +37,12 @@ class Outbox(Delivery):
         telemetry: Telemetry,
         poison_detector: PoisonDetector,
         versions: MixedVersions,
+        timers: Timers,
     ) -> None:
         super().__init__(node, pipeline, scheduler, executor, telemetry, poison_detector, versions)
+        self._timers = timers
+        self._late_actors: dict[Channel, LateActors] = {}
+        """For each channel whose first message must wait for timers, the actors that have them."""
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX
@@ -48,6 +53,7 @@ class Outbox(Delivery):
     def pending_state_begins(self) -> None:
         super().pending_state_begins()
         self._ready.clear()
+        self._late_actors.clear()
         self._starts.clear()
         self._unseen = OUTBOX
         self._scheduler.add(Kind.BACKGROUND, self._find_next)
@@ -72,8 +78,11 @@ class Outbox(Delivery):
         if pauses and pauses.is_paused(channel.receiver):
             return
         if not self.problems or channel.prefix() not in self.problems:
-            self._ready[channel] = None
-            self._scheduler.add(Kind.OUTBOX, self._run_next)
+            self._schedule(channel)
+
+    def _schedule(self, channel: Channel) -> None:
+        self._ready[channel] = None
+        self._scheduler.add(Kind.OUTBOX, self._run_next)
 
     def _run_next(self) -> bool:
         if self._ready:
@@ -92,17 +101,28 @@ class Outbox(Delivery):
             return
         value = self._pipeline.pending.data.get(waiting)
         if value:
-            problem = self._deliver(channel, waiting, OutboxMessage.decode(value))
+            problem = self._deliver(channel, waiting, OutboxMessage.decode(value), None)
             if problem:
                 self._wait(waiting, problem)
 
     def _run_first(self, channel: Channel) -> None:
+        if channel in self._late_actors:
+            if self._timers.catch_up(self._late_actors[channel]):
+                self._schedule(channel)
+                return
+            del self._late_actors[channel]
         data = self._pipeline.pending.data
         prefix = channel.prefix()
         key = data.first(prefix, self._starts.get(channel, b""))
         if key is None:
             return
-        problem = self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))
+        sent = OutboxMessage.decode(data.get(key) or b"")
+        try:
+            problem = self._deliver(channel, key, sent, self._timers.require_fired)
+        except TimersDueError as error:
+            self._late_actors[channel] = error.late_actors
+            self._schedule(channel)
+            return
         if problem is not None:
             if not channel.sender.startswith(QUEUES):
                 self._wait(prefix, problem)
@@ -110,16 +130,17 @@ class Outbox(Delivery):
             self._wait(key, problem)
             self._starts[channel] = key + b"\0"
         if data.first(prefix, key + b"\0") is not None:
-            self._ready[channel] = None
-            self._scheduler.add(Kind.OUTBOX, self._run_next)
+            self._schedule(channel)
 
-    def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> Problem | None:
+    def _deliver(
+        self, channel: Channel, key: bytes, sent: OutboxMessage, require_fired: TimerCheck | None
+    ) -> Problem | None:
         """Deliver one outbox message. Return None if it was consumed, or else the reason it is blocked."""
         consume = Writes()
         dead_key = DEAD + key[len(OUTBOX) :]
         consume.keys[key] = None
         if sent.job is None:
-            return self._run(channel.receiver, sent, consume, dead_key, None)
+            return self._run(channel.receiver, sent, consume, dead_key, None, require_fired)
         pending = self._pipeline.pending
         store_keys.delete_progress(consume, sent.job.revision, pending.data)
         job_key = store_keys.job_key(channel.receiver, sent.job.revision)
@@ -135,5 +156,5 @@ class Outbox(Delivery):
             record = pending.data.get(store_keys.actor_key(channel.receiver))
             store_keys.bump_revision(consume, channel.receiver, record, pending.new_revision())
         if is_taken:
-            return self._run(channel.receiver, sent, consume, dead_key, consume)
+            return self._run(channel.receiver, sent, consume, dead_key, consume, require_fired)
         return self._try_commit(consume, priority_of(channel.receiver))

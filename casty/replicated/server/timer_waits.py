@@ -19,6 +19,7 @@ from casty.raft_host.host import RaftHost
 from casty.replicated.leader.timers import Timers
 from casty.replicated.protocol.requests import REPLICAS_SERVICE, ObserveRequest, QueryRequest, RequestFrame
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, QueuedFrame
+from casty.replicated.store.clock import LogClock
 
 WAIT_SECONDS: Final = 5.0
 """How long a query waits for timers before it is refused. The caller then retries it."""
@@ -30,12 +31,14 @@ class TimerWaits:
     def __init__(
         self,
         host: RaftHost,
+        clock: LogClock,
         timers: Timers,
         to_leader: LeaderRoute,
         barriers: ReadBarriers,
         run_again: Callable[[QueuedFrame], None],
     ) -> None:
         self._host = host
+        self._clock = clock
         self._timers = timers
         self._to_leader = to_leader
         self._barriers = barriers
@@ -45,7 +48,10 @@ class TimerWaits:
         self, frame: QueuedFrame, request: QueryRequest | ObserveRequest, read: Iterable[str | bytes]
     ) -> bool:
         """Take over a request if an actor in `read` has a due timer. Return False if it may be answered now."""
-        late = self._timers.with_due_timers(read, frame.arrived)
+        # The time of arrival is too early. The query has since waited for its read barrier, which takes longer
+        # on a follower, and would see a `ctx.time` after the deadline of a timer that has not fired.
+        now = self._clock.now()
+        late = self._timers.with_due_timers(read, now)
         # A follower cannot tell that a timer is blocked. Asking twice for the same actor might never end.
         if not late or frame.awaited_actors.issuperset(late):
             return False
@@ -54,13 +60,13 @@ class TimerWaits:
         again = QueuedFrame(frame.caller, requests, frame.usage, size, frame.arrived, may_wait=frame.may_wait)
         again.awaited_actors = frame.awaited_actors.union(late)
         again.usage.add(size)
-        self._host.node.create_task(self._wait(again, late), eager=True)
+        self._host.node.create_task(self._wait(again, late, now), eager=True)
         return True
 
-    async def _wait(self, frame: QueuedFrame, addresses: list[str]) -> None:
+    async def _wait(self, frame: QueuedFrame, addresses: list[str], time: int) -> None:
         try:
             async with asyncio.timeout(WAIT_SECONDS):
-                await self._fire(addresses, frame.arrived)
+                await self._fire(addresses, time)
         except (CastyError, TimeoutError) as error:
             why = str(error) or f"the leader has not fired it within {WAIT_SECONDS:g} s"
             frame.refuse(NotExecutedError(f"the query waits for a due timer of {addresses[0]}: {why}"))
