@@ -6,8 +6,10 @@ import inspect
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from casty.archive.bucket import open_bucket
 from casty.archive.coverage import Target, millis_of
@@ -30,6 +32,7 @@ def check_backup(
     file: str | os.PathLike[str],
     setup: Setup,
     *,
+    context: Iterable[ContextVar[Any]] = (),
     until: datetime | None = None,
     chain: str = "",
     skip_entries: Iterable[str] = (),
@@ -54,6 +57,7 @@ def check_backup(
             backup and log are merged in the temporary directory, which needs room for twice the store.
         setup: Function that declares the application's actor types on the system it is given. It may be
             async, and runs in virtual time.
+        context: The context variables that the members list. The check decodes their stored values too.
         until: Check the archive's state at this time, which needs a time zone, instead of its latest state.
         chain: The history or chain to check if the archive has several, as ``casty backup list`` shows it.
         skip_entries: The log entries that the archived cluster skipped.
@@ -78,15 +82,15 @@ def check_backup(
     )
     if is_archive(source, target):
         with open_archive(open_bucket(source), target) as (backup, position):
-            return _check(backup, f"the chain {position.chain}", setup)
-    return _check(open_backup(Path(file)), source, setup)
+            return _check(backup, f"the chain {position.chain}", setup, context)
+    return _check(open_backup(Path(file)), source, setup, context)
 
 
-def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
+def _check(backup: BackupFile, name: str, setup: Setup, context: Iterable[ContextVar[Any]]) -> dict[str, int]:
     """Check an open backup as `check_backup` describes. `name` identifies it in the error message."""
 
     async def main() -> tuple[Scan, list[str], Callbacks]:
-        system = DistributedActorSystem(ADDRESS, 0, [], 1)
+        system = DistributedActorSystem(ADDRESS, 0, [], 1, context=context)
         try:
             done = setup(system)
             if inspect.isawaitable(done):

@@ -33,8 +33,8 @@ type Counts = Mapping[tuple[str, ...], int]
 class UnreadableError(Exception):
     """This application version cannot run a message, although another version might.
 
-    `kind` is the error type reported to the caller, and `address` identifies the actor. If a table row
-    or a job's result could not be decoded, `row` holds its bytes.
+    `kind` is the error type reported to the caller, and `address` identifies the actor. If a table row,
+    a job's result or a stored context could not be decoded, `row` holds its bytes.
     """
 
     def __init__(self, kind: str, text: str, address: str, row: bytes | None = None) -> None:
