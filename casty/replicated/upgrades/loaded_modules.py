@@ -1,7 +1,7 @@
-"""Hashes the Python files of all loaded modules, on which an index method or the apply callback may depend.
+"""Hashes the Python files of all loaded modules, on which the apply callback may depend.
 
-Libraries count too, since an upgrade may change how one normalizes a key. Python's own modules and Casty's do
-not, so that upgrading them causes no extra check.
+Libraries count too, since an upgrade may change what one computes. Python's own modules and Casty's do
+not, so that upgrading them does not count as other code.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from casty.base import platform
 from casty.replicated.upgrades.source_code import read_file
 from casty.serialization.registry import TypeRegistry
 
-# A program may have thousands of modules, and many classes with an index.
+# A program may have thousands of modules, and a test may simulate many processes.
 _digests: Final = WeakKeyDictionary[ModuleType, bytes]()
 
 
@@ -29,12 +29,12 @@ def hash_application(types: TypeRegistry) -> int:
     """
     process = platform.current()
     if process.application_hash is None:
-        digest = hashlib.blake2b(hash_loaded_modules() + types.lazy.hash_unloaded(), digest_size=7).digest()
+        digest = hashlib.blake2b(_hash_loaded_modules() + types.lazy.hash_unloaded(), digest_size=7).digest()
         process.application_hash = int.from_bytes(digest)
     return process.application_hash
 
 
-def hash_loaded_modules() -> bytes:
+def _hash_loaded_modules() -> bytes:
     """Return a hash that changes if the file of any module that is loaded now is edited."""
     python_folder = sysconfig.get_path("stdlib")
     digest = hashlib.blake2b()

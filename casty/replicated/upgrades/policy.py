@@ -2,6 +2,9 @@
 
 That test is the *compatibility check*. This module also decides whether a leader may write before it has
 passed, and when to retry after a failure. It does no I/O.
+
+Every plan includes the indexed types, even if no fingerprint differs. A changed helper or environment variable
+can make an index method return other entries than the stored ones. A unique index then admits duplicates.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ SAMPLE_RECORDS = 1000
 """How many records of each actor type and kind a new leader samples if no other member is ready to lead."""
 
 EDIT_SAMPLE_RECORDS: Final = 100
-"""How many records of each actor type and kind to sample if only a class's file differs from a peer's."""
+"""How many records of each actor type and kind to sample if they have an index, or only their file differs."""
 
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 30.0
@@ -53,7 +56,7 @@ def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> P
     if last_passed is None:
         return [Selection(None, SAMPLE_RECORDS)]
     return _nonempty(
-        Selection(ours.changes_since(last_passed), SAMPLE_RECORDS),
+        Selection(ours.possible_changes_since(last_passed), SAMPLE_RECORDS),
         Selection(ours.index_edits_since(last_passed)),
     )
 
@@ -65,14 +68,14 @@ def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
     that differ are chosen, or all records if `theirs` is None because the peer sends no comparable hashes.
 
     If only unrelated code in a class's source file has changed, which is frequent and rarely matters, a sample
-    of that class's records is enough.
+    of that class's records is enough. The same goes for an indexed type that has not changed.
     """
     if theirs is None:
         return [EVERYTHING]
-    if not ours.has_other_edits(theirs):
+    if not ours.has_other_edits(theirs) and not ours.indexes:
         return _nonempty(Selection(ours.changes_since(theirs)))
     return _nonempty(
-        Selection(ours.changes_since(theirs), EDIT_SAMPLE_RECORDS),
+        Selection(ours.possible_changes_since(theirs), EDIT_SAMPLE_RECORDS),
         Selection(ours.without_files().changes_since(theirs.without_files())),
     )
 
@@ -81,20 +84,18 @@ def plan_for_indexes(ours: Fingerprints, others: Iterable[Fingerprints | None]) 
     """Choose the actors whose index entries a member compares even with `accept_unreadable`.
 
     An index is compared in full unless all other versions are known to have the same method. The remaining
-    indexes are sampled if anything has changed.
+    indexes are sampled.
 
     Args:
         ours: The fingerprints (hashes) of this version's classes.
         others: The fingerprints of each version that may have written entries, or None where they are unknown.
     """
     in_full: set[str] = set()
-    sampled: set[str] = set()
     for theirs in others:
         in_full |= ours.types_with_other_indexes(theirs)
-        if theirs is not None and ours.changes_since(theirs):
-            sampled = ours.types_with_other_indexes(None)
+    sampled = ours.indexed_types() - in_full
     return _nonempty(
-        Selection(ChangedClasses(actors=sampled - in_full, receivers=(), types=()), SAMPLE_RECORDS),
+        Selection(ChangedClasses(actors=sampled, receivers=(), types=()), SAMPLE_RECORDS),
         Selection(ChangedClasses(actors=in_full, receivers=(), types=())),
     )
 
@@ -105,11 +106,11 @@ def plan_for_background(ours: Fingerprints, verified: Fingerprints | None) -> Pl
     Args:
         ours: The fingerprints (hashes) of this application version's classes.
         verified: The previous version's fingerprints, if it could read every record. Only the records of
-            classes that have changed since are then chosen. If this is None, all records are.
+            indexed types, and of classes that have changed since, are then chosen. If this is None, all are.
     """
     if verified is None:
         return [EVERYTHING]
-    return _nonempty(Selection(ours.changes_since(verified)))
+    return _nonempty(Selection(ours.possible_changes_since(verified)))
 
 
 def _nonempty(*selections: Selection) -> Plan:
@@ -126,8 +127,8 @@ def write_hold(
             until it takes over as leader (spec REQUEST-11).
         is_only_member: Whether the cluster has no other member. If so, writes wait for the whole check, which
             depends on no other node. The first write can then switch the store to a newer format.
-        needs_sample: Whether this version is new to the data directory, and has yet to decode a sample of the
-            records. If so, writes wait for that.
+        needs_sample: Whether this version has an index or is new to the data directory, and has yet to
+            decode a sample of the records. If so, writes wait for that.
         sample_refusal: The error with which to refuse writes because the sample failed, or an empty string.
 
     Returns:
