@@ -173,39 +173,30 @@ def list_messages(*times: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("handled", "dead", "warning_times", "problem"),
+    ("handled", "dead", "problem"),
     [
-        ([5, 11, 13, 15], [], [], None),
-        ([5, 11], [13, 15], [], None),
-        ([5, 11], [], [14, 16], None),
-        ([5, 11, 15], [], [16], None),
-        ([5, 11, 13], [], [], r"n1 to n2 \(sent at 15.0\) was lost, but no warning in n1.log covers it"),
-        ([5, 11, 13], [], [14], r"15.0\) was lost"),
-        ([5, 11], [], [16], r"13.0\) was lost"),
-        ([5, 11], [], [16, 17], r"13.0\) was lost"),
-        ([5, 13, 15], [], [16], r"11.0\) was lost"),
-        ([5, 5, 11, 13, 15], [], [], r"5.0\) was handled or became a dead letter 2 times"),
+        ([5, 11, 13, 15], [], None),
+        ([5, 11], [13, 15], None),
+        ([5, 11, 13], [], r"n1 to n2 \(sent at 15.0\) was neither handled nor became a dead letter"),
+        ([5, 13], [], r"11.0\) was neither handled nor became a dead letter \(2 lost in all\)"),
+        ([5, 5, 11, 13, 15], [], r"5.0\) was handled or became a dead letter 2 times"),
     ],
 )
-def test_a_message_is_handled_once_unless_somebody_is_told(
-    tmp_path: Path, handled: list[int], dead: list[int], warning_times: list[int], problem: str | None
+def test_a_message_is_handled_once_or_becomes_a_dead_letter(
+    tmp_path: Path, handled: list[int], dead: list[int], problem: str | None
 ) -> None:
-    """Messages are identified by the time at which they were sent. The upgrade finishes at the time 10."""
+    """Messages are identified by the time at which they were sent. The upgrade finishes at the time 10.
+
+    The sender's warning about an unconfirmed message excuses no loss.
+    """
     files = {
         "n2.handled": list_messages(*handled),
         "n1.dead": list_messages(*dead),
-        "n1.log": [f"{time} {UNCONFIRMED_WARNING}" for time in warning_times],
+        "n1.log": [f"16 {UNCONFIRMED_WARNING}"],
     }
     write_drill_files(tmp_path, files)
 
     with pytest.raises(CheckError, match=problem) if problem else nullcontext():
-        messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
-
-
-def test_a_warning_about_the_receivers_dead_letters_does_not_cover_an_older_loss(tmp_path: Path) -> None:
-    write_drill_files(tmp_path, {"n2.dead": list_messages(13, 15), "n1.log": [f"16 {UNCONFIRMED_WARNING}"]})
-
-    with pytest.raises(CheckError, match=r"11.0\) was lost"):
         messages.audit(tmp_path, ["n1", "n2"], upgraded_at=10.0)
 
 

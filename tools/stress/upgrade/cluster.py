@@ -117,7 +117,7 @@ class Cluster(Processes):
     async def restart_all(self) -> None:
         """Restart each node gracefully, one at a time. Call this once all nodes run the new version.
 
-        From this call on, `audit_messages` fails if a message is lost without a dead letter or a warning.
+        From this call on, `audit_messages` fails if a message is neither handled nor becomes a dead letter.
         """
         self._upgraded_at = time.time()
         for name in MEMBERS:

@@ -1,4 +1,4 @@
-"""The upgrade drill's messages to ordinary actors, and the check that none is lost in silence.
+"""The upgrade drill's messages to ordinary actors, and the check that none is lost.
 
 Each node records messages in four files: those that it has sent in `NAME.sent`, those that it has handled in
 `NAME.handled`, its dead letters in `NAME.dead`, and the last message of each complete burst in `NAME.burst`.
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import re
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -30,11 +29,6 @@ INTERVAL_SECONDS: Final = 0.03
 
 LAST_MESSAGES: Final = 500
 """The number of messages that a node sends to each connected node when its ordinary actors stop."""
-
-_WARNING: Final = re.compile(
-    r"^([\d.]+) WARNING the connection with node (\S+) closed before that node confirmed the last ([\d,]+)",
-    re.MULTILINE,
-)
 
 
 class Message(NamedTuple):
@@ -146,8 +140,7 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
     The drill kills a node before the Unix time `upgraded_at`, so losses count only from then on.
 
     Raises:
-        CheckError: A message was duplicated or lost without a warning (ACTOR-3), or a stopping node sent no
-            complete burst.
+        CheckError: A message was duplicated or lost (ACTOR-3), or a stopping node sent no complete burst.
     """
     sent, handled, dead, bursts = (_read_messages(folder, nodes, kind) for kind in KINDS)
     burst_senders = {message.sender for message in bursts if message.sent_at >= upgraded_at}
@@ -161,16 +154,14 @@ def audit(folder: Path, nodes: Sequence[str], upgraded_at: float) -> str:
             raise CheckError(f"{message.describe()} was handled or became a dead letter {count} times")
 
     recent = {message for message in sent if message.sent_at >= upgraded_at}
-    lost = recent - outcomes.keys()
-    for sender in nodes:
-        # The sender's own dead letters never reached a connection, so no warning counts them.
-        transmitted = recent.difference(_read_messages(folder, [sender], "dead"))
-        own_messages = sorted(message for message in transmitted if message.sender == sender)
-        _check_warnings(folder / f"{sender}.log", own_messages, lost)
+    if lost := recent - outcomes.keys():
+        raise CheckError(
+            f"{min(lost).describe()} was neither handled nor became a dead letter ({len(lost):,} lost in all)"
+        )
     return (
         f"of {len(recent):,} messages to ordinary actors since the upgrade, "
-        f"{len(recent.intersection(handled)):,} were handled, {len(recent.intersection(dead)):,} became dead "
-        f"letters, and {len(lost):,} were lost with a warning"
+        f"{len(recent.intersection(handled)):,} were handled, and {len(recent.intersection(dead)):,} became "
+        "dead letters"
     )
 
 
@@ -179,22 +170,3 @@ def _read_messages(folder: Path, nodes: Sequence[str], kind: Kind) -> list[Messa
     # A running node may be in the middle of its last line.
     lines = [line for text in texts for line in text.split("\n")[:-1]]
     return [Message.parse(line) for line in lines]
-
-
-def _check_warnings(log: Path, sent: list[Message], lost: set[Message]) -> None:
-    """Raise CheckError unless a warning in a sender's log covers each of its lost messages.
-
-    `sent` holds the sender's messages, in the order in which it sent them to each node. A warning that counts
-    N messages covers only the last N that were sent to its node before the connection closed.
-    """
-    unexplained = lost.intersection(sent)
-    for logged_at, receiver, number in _WARNING.findall(log.read_text(encoding="utf-8", errors="replace")):
-        count = int(number.replace(",", ""))
-        # The log rounds its times to milliseconds.
-        closed_at = float(logged_at) + 0.001
-        earlier = [each for each in sent if each.receiver == receiver and each.sent_at <= closed_at]
-        # The newest message may have waited for the next connection, in which case the count omits it.
-        recent_losses = [each for each in earlier[-(count + 1) :] if each in lost]
-        unexplained.difference_update(recent_losses[-count:])
-    if unexplained:
-        raise CheckError(f"{min(unexplained).describe()} was lost, but no warning in {log.name} covers it")

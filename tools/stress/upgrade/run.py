@@ -23,7 +23,7 @@ The test fails if, in any phase,
 - a member or client sees balances that do not match the transfers;
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
 - an ordinary actor receives nothing from another node, or handles a message twice;
-- once all nodes run the new version, a message to an ordinary actor is lost in silence;
+- once all nodes run the new version, a message to an ordinary actor is lost without a dead letter;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a leader does not commit forwarded commands;
 - a member loses or repeats a forwarded command, applies a refused one, or does not replay one after a restart;
