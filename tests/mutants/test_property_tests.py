@@ -10,7 +10,16 @@ from typing import Final
 
 import pytest
 
-from tests.mutants.table import BUSY_NODES, CONNECTIONS, GRACEFUL_STOPS, LOG_MISTAKES, REMOTE_REFS, Mutant, load
+from tests.mutants.table import (
+    BUSY_NODES,
+    CONNECTIONS,
+    GRACEFUL_STOPS,
+    LOG_COMMANDS,
+    LOG_MISTAKES,
+    REMOTE_REFS,
+    Mutant,
+    load,
+)
 from tests.support import ROOT
 
 PRINT_FIRST_VIOLATION: Final = """
@@ -31,6 +40,7 @@ MUTANTS: Final = [
         (CONNECTIONS, 200),
         (REMOTE_REFS, 40),
         (LOG_MISTAKES, 100),
+        (LOG_COMMANDS, 100),
     )
     for mutant in load(table)
 ]
