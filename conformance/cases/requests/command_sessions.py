@@ -11,7 +11,7 @@ from conformance.harness import vectors
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
-from conformance.outcome import Skip
+from conformance.outcome import ExpectationFailed, Skip
 from conformance.wire.batch import STRICT, join_snapshot
 from conformance.wire.headers import SESSIONS, Header
 from conformance.wire.message import Entry
@@ -34,6 +34,15 @@ async def follow_with_sessions(env: CaseEnv) -> tuple[ScriptedCluster, Peer]:
             raise Skip(f"the node does not advertise {SESSIONS}")
 
 
+async def expect_only(scripted: ScriptedCluster, index: int, rules: tuple[str, ...], **values: int) -> None:
+    """Like `expect_values`, but a wrong state shows a fault in one of `rules`, and not in Raft."""
+    try:
+        await expect_values(scripted, index, **values)
+    except ExpectationFailed as failure:
+        failure.rules, failure.candidates = (), rules
+        raise
+
+
 @case("Q-101", "EXECUTE-2", "EXECUTE-1", "EXECUTE-4", capabilities=CAPS)
 async def command_of_a_session_runs_at_most_once(env: CaseEnv) -> None:
     """A command of a session runs at most once, in order, and not if its idempotency key is in use.
@@ -46,7 +55,7 @@ async def command_of_a_session_runs_at_most_once(env: CaseEnv) -> None:
     scripted, n2 = await follow_with_sessions(env)
     commands, _ = vectors.sessions()
     await scripted.replicate(n2, (1, 1), [Entry(1, "command", data) for data in commands], commit=15)
-    await expect_values(scripted, 1 + len(commands), x=3, y=1, z=1)
+    await expect_only(scripted, 1 + len(commands), ("EXECUTE-2", "EXECUTE-1", "EXECUTE-4"), x=3, y=1, z=1)
 
 
 @case("Q-102", "EXECUTE-5", "EXECUTE-2", "EXECUTE-4", capabilities=(*CAPS, "snapshot"))
@@ -71,4 +80,4 @@ async def snapshot_holds_the_sessions(env: CaseEnv) -> None:
         for session, sequence, key, name in rows
     ]
     await scripted.replicate(n2, (15, 1), log, commit=19)
-    await expect_values(scripted, 19, z=1, b=1, c=1)
+    await expect_only(scripted, 19, ("EXECUTE-5", "EXECUTE-2", "EXECUTE-4"), z=1, b=1, c=1)
