@@ -3,7 +3,7 @@
 A mailbox with the policy "wait" queues every message, because it cannot make a sender on another node wait.
 The messages over its limit are *excess*, and each is charged to the peer that sent it. When a peer, or all
 peers together, have too much, this node stops reading the connections that would add more. TCP then slows
-their senders. Nothing is dropped.
+their senders. Nothing is dropped. If that would deadlock, `casty.remote.read_pauses` lifts the limits.
 
 A mailbox that rejects messages has no excess. When a burst has filled it before its actor could run, the frames
 for it wait for the next iteration of the event loop, as a local sender does (ACTOR-4).
@@ -48,12 +48,15 @@ class Excess:
         self._node = node
         self._handle = handle
         self._by_peer = Counter[str]()
-        self._by_connection = Counter[Connection]()
+        self._by_connection: dict[Connection, Counter[str]] = {}
+        """The excess that each connection has brought, by actor."""
         self._by_actor = Counter[str]()
         self._deferred: dict[Connection, Frame] = {}
         """The next frame of each connection that is not being read. The connections take turns."""
         self._lifted = Counter[str]()
         """The number of `lifted_limit` blocks that are running for each node id."""
+        self._deadlocked: dict[Connection, list[str]] = {}
+        """The connections that are read beyond the limits, until one of the listed actors makes room."""
         self._is_resume_due = False
         self._context = contextvars.copy_context()
 
@@ -74,8 +77,11 @@ class Excess:
         """
         if frame.type not in _FOR_ACTORS:
             return False
-        if frame.name in self.awaiting_turn:
-            return True
+        return frame.name in self.awaiting_turn or self._has_no_room(connection, frame)
+
+    def _has_no_room(self, connection: Connection, frame: Frame) -> bool:
+        if connection in self._deadlocked and self._may_exceed_limits(connection):
+            return False
         if connection.node_id in self._lifted and connection.may_send_internal:
             return False
         if self.total < TOTAL_BYTES_MAX and self._by_peer[_peer_of(connection)] < PEER_BYTES_MAX:
@@ -91,6 +97,29 @@ class Excess:
             yield
         finally:
             _count(self._lifted, node_id, -1)
+
+    def paused(self) -> dict[Connection, list[str]]:
+        """Return the connections that wait for room, each with the actors that must make it, fullest first."""
+        paused: dict[Connection, list[str]] = {}
+        for connection, frame in self._deferred.items():
+            if self._has_no_room(connection, frame):
+                actors = [actor for actor, _ in self._by_connection.get(connection, Counter()).most_common()]
+                if frame.name in self._by_actor and frame.name not in actors:
+                    actors.append(frame.name)
+                paused[connection] = actors
+        return paused
+
+    def break_deadlock(self, connection: Connection, actors: list[str]) -> bool:
+        """Read a connection until one of `actors` takes a message. Return False if that is not allowed."""
+        if not self._may_exceed_limits(connection):
+            return False
+        self._deadlocked[connection] = actors
+        self._resume_soon()
+        return True
+
+    def _may_exceed_limits(self, connection: Connection) -> bool:
+        # A peer that is not trusted could invent a deadlock to exhaust this node's memory.
+        return not connection.is_limited or self.total < TOTAL_BYTES_MAX
 
     def defer(self, connection: Connection, frame: Frame) -> None:
         """Stop reading from a connection until there is room for `frame`."""
@@ -109,15 +138,24 @@ class Excess:
     def connection_ended(self, connection: Connection) -> None:
         """Drop a closed connection's deferred frame. Its queued messages count until they are released."""
         self._deferred.pop(connection, None)
+        self._deadlocked.pop(connection, None)
 
     def _add(self, connection: Connection, actor: str, size: int) -> None:
         self.total += size
         _count(self._by_peer, _peer_of(connection), size)
-        _count(self._by_connection, connection, size)
         _count(self._by_actor, actor, size)
+        if connection not in self._by_connection:
+            self._by_connection[connection] = Counter()
+        _count(self._by_connection[connection], actor, size)
+        if not self._by_connection[connection]:
+            del self._by_connection[connection]
 
     def _release(self, connection: Connection, actor: str, size: int) -> None:
         self._add(connection, actor, -size)
+        if self._deadlocked:
+            self._deadlocked = {
+                each: actors for each, actors in self._deadlocked.items() if actor not in actors
+            }
         self._resume_soon()
 
     def _resume_soon(self) -> None:

@@ -13,9 +13,10 @@ from conformance.wire.extension import to_extension
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_writer import is_list, is_tuple, pack
 from conformance.wire.problem import PayloadError
-from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
+from conformance.wire.structs import Blocker, Boot, Configuration, Entry, Peer, Server
 
 __all__ = [
+    "Blocker",
     "Boot",
     "Configuration",
     "Entry",

@@ -8,17 +8,18 @@ from typing import Any, Final
 from conformance._protocol import NUMBER_MAX, SHAPES, STRUCT_FORMS, STRUCTS, Field
 from conformance.wire.msgpack_reader import Node
 from conformance.wire.problem import PayloadError, Stage, child_path, short_description
-from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
+from conformance.wire.structs import Blocker, Boot, Configuration, Entry, Peer, Server
 from conformance.wire.value import errors_in_ignored_value, unpack
 
 BROKEN: Final = object()
 """The placeholder for the value of an invalid field."""
 
-_RECORDS: Mapping[str, Callable[..., Server | Entry | Peer | Boot]] = {
+_RECORDS: Mapping[str, Callable[..., Server | Entry | Peer | Boot | Blocker]] = {
     "server": Server,
     "entry": Entry,
     "peer": Peer,
     "boot": Boot,
+    "blocker": Blocker,
 }
 
 

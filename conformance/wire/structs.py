@@ -27,6 +27,13 @@ class Peer(NamedTuple):
     address: str
 
 
+class Blocker(NamedTuple):
+    """An actor whose full mailbox keeps its node from reading a connection."""
+
+    node_id: str
+    actor: str
+
+
 class Boot(NamedTuple):
     """One start of a node's process: its random id, and the revision of the data directory at that time."""
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from conformance._protocol import NUMBER_MAX, PROTOCOL_VERSION, SHAPES, Field
 from conformance.wire.extension import is_hashable, to_extension
 from conformance.wire.message import (
+    Blocker,
     Boot,
     Configuration,
     Entry,
@@ -103,6 +104,7 @@ _SCALAR_FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bin": st.binary(max_size=40),
     "bin16": IDS,
     "value": VALUES,
+    "list<blocker>": st.lists(st.builds(Blocker, TEXTS, TEXTS), max_size=4).map(tuple),
     "list<boot>": st.lists(st.builds(Boot, IDS, st.integers(0, NUMBER_MAX)), max_size=4).map(tuple),
     "list<peer>": st.lists(st.builds(Peer, TEXTS, TEXTS), max_size=4).map(tuple),
 }

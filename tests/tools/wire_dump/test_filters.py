@@ -132,7 +132,7 @@ INVALID_INPUTS = {
     "type==AE and vote_granted": ("no frame type fits both sides", 13),
     "term.x": ("there is no field term.x", 0),
     "voters": ("there is no field voters", 0),
-    "node_id": ("did you mean peers.node_id or members.node_id?", 0),
+    "node_id": ("did you mean peers.node_id or paused_by.node_id or members.node_id?", 0),
     "trm>3": ("did you mean term?", 0),
     "entries.index>3": ("there is no field entries.index; entries have term, kind, data", 0),
     "term>": ("expected a value", 5),
