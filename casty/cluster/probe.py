@@ -8,6 +8,7 @@ from typing import Final
 
 from casty.raft.types import Index
 from casty.raft_host.host import RaftHost
+from casty.remote.read_pauses import ReadPauses
 from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.runtime.host import running_loop
 
@@ -30,10 +31,11 @@ class NodeHealth:
 class Probe:
     """Determines a member's health by comparing its last applied index with the leader's commit index."""
 
-    def __init__(self, host: RaftHost, check: CompatibilityCheck) -> None:
+    def __init__(self, host: RaftHost, check: CompatibilityCheck, pauses: ReadPauses) -> None:
         self.is_shutting_down = False
         self._check = check
         self._host = host
+        self._pauses = pauses
         self._commits: deque[Index] = deque(maxlen=BEHIND_TICKS)
         """The leader's commit index at recent ticks. Empty until an entry of a leader's term is committed."""
         host.node.on_tick(self._record_commit)
@@ -62,8 +64,19 @@ class Probe:
             return NodeHealth(True, False, "it has not started yet")
         if not self._commits and running_loop() is node.loop:
             self._record_commit()  # so that it is ready as soon as `wait_ready` has returned
-        reason = self._not_ready_reason()
+        reason = self._not_ready_reason() or self._pause_reason()
         return NodeHealth(True, reason is None, reason or "")
+
+    def _pause_reason(self) -> str | None:
+        """Explain why this node's calls do not reach the leader, if a full mailbox there holds them up.
+
+        The leader itself stays ready, so one stuck actor cannot take every node out of service.
+        """
+        leader = self._host.leader_id
+        actor = self._pauses.delays.get(leader or "")
+        if actor is None:
+            return None
+        return f"the leader has paused reading its calls: the mailbox of actor {actor} on node {leader} is full"
 
     def _not_ready_reason(self) -> str | None:
         host = self._host

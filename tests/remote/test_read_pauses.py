@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from casty import Actor, Context, DistributedActorSystem, Mailbox, NotSentError
+from casty.cli.admin.status import fetch_report, format_report
 from casty.network import excess
 from casty.testing import Cluster
 from tests.support import logged
@@ -154,3 +155,25 @@ async def test_a_cycle_through_a_distributed_actor_finishes(cluster: Cluster) ->
     await asyncio.sleep(25)
 
     assert finished == list(range(2 * JOBS))
+
+
+async def test_health_and_status_name_a_pause_by_the_leader_and_its_actor(cluster: Cluster) -> None:
+    """[ACTOR-5] MSG-19: Only the paused member is not ready, and only until the actor has caught up."""
+    pipeline = Pipeline({"a@n2": "sink@n1"}, last="sink@n1", seconds_per_job=9)
+    system = await cluster.start(3, pipeline.set_up)
+    await system.transfer_leadership("n1")
+    await system.ref("a", node="n2").send("start")
+    await asyncio.sleep(7)
+
+    health = {name: node.health() for name, node in cluster.systems.items()}
+    assert [name for name, each in health.items() if not each.is_ready] == ["n2"]
+    assert health["n2"].reason == (
+        "the leader has paused reading its calls: the mailbox of actor sink on node n1 is full"
+    )
+    warning = "n1 has paused reading from n2, because the mailbox of actor sink is full"
+    assert warning in format_report(await fetch_report(system), "")
+
+    pipeline.seconds_per_job = 0
+    await asyncio.sleep(10)
+    assert cluster.systems["n2"].health().is_ready
+    assert "paused" not in format_report(await fetch_report(system), "")
