@@ -10,7 +10,7 @@ import inspect
 import itertools
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -371,6 +371,26 @@ async def write_log(trial: Trial) -> None:
         trial.took_effect = trial.method in calls
         assert await node.append_command("last")
         assert await node.create_snapshot()
+
+
+@scenario("ClusterHandle.execute", "ClusterHandle.commands")
+async def use_log(trial: Trial) -> None:
+    applied: list[str] = []
+    node = new_node()
+    node.set_apply_callback(applied.append, clients=True)
+    async with node, casty.connect(SEEDS) as client:
+        await client.execute("first")
+
+        async def read() -> None:
+            async with aclosing(client.commands(after=0)) as commands:
+                assert (await anext(commands))[0] == "first"
+
+        await trial.cancel(read if trial.method == "commands" else lambda: client.execute("execute"))
+        await client.execute("last")
+        await read()
+        assert applied in (["first", "last"], ["first", "execute", "last"])
+        if trial.method == "execute":
+            trial.took_effect = "execute" in applied
 
 
 @scenario("DistributedActorSystem.change_members", "DistributedActorSystem.transfer_leadership")

@@ -97,7 +97,8 @@ _SYSTEM = [
 _CLUSTER_HANDLE = [
     *thread_safe(call("ref", "counter/1", Counter)),
     *needs_started_node(
-        *with_and_without_waiting(call("keys", "counter"), call("lease", "nightly")),
+        *with_and_without_waiting(call("keys", "counter"), call("lease", "nightly"), call("execute", 1)),
+        call("commands", after=0),
         call("changes", "counter", Get()),
     ),
     *one_off(call("worker", OtherJob, run_job)),
