@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from casty.serialization.dataclass_codec import DataclassCodec
+from casty.serialization.dataclass_codec import DataclassCodec, attribute_names
 from casty.serialization.ordered_sets import SETS
-from casty.serialization.records import is_record, record_fields
+from casty.serialization.records import is_record
 
 _MUTABLE: Final = (list, deque, dict, defaultdict, Counter, *SETS)
 
@@ -32,7 +32,7 @@ def recomputed_in(codec: DataclassCodec, record: object) -> list[object]:
     listed: list[object] = []
     for attribute, here, there in codec.reject_other_attributes(record):
         if objects := _mutables_in([here], record):
-            # The constructor finds these again: the objects in the fields, and any that a module holds.
+            # The constructor finds these again: the objects that the fields reach, and any that a module holds.
             kept = _mutables_in([there, *codec.fields_of(record).values()], record)
             if built := [each for key, each in objects.items() if key not in kept]:
                 listed += [_Recomputed(record, attribute, built), *built]
@@ -72,7 +72,7 @@ def _mutables_in(values: Iterable[object], outside: object) -> dict[int, object]
         if issubclass(kind, (*_MUTABLE, tuple, frozendict)):
             pending += each.values() if issubclass(kind, (dict, frozendict)) else each
         elif is_record(kind):
-            pending += (getattr(each, field.name, None) for field in record_fields(kind))
+            pending += (getattr(each, name, None) for name in attribute_names(each))
         else:
             continue
         visited.add(id(each))

@@ -158,6 +158,19 @@ class ItemWithTray:
         self.tray = []
 
 
+@dataclass
+class ShelfOfTray:
+    item: ItemWithTray
+
+    def __post_init__(self):
+        self.tray = self.item.tray
+
+
+def test_a_constructor_may_take_an_object_that_a_nested_one_builds():
+    shelf = restored(ShelfOfTray(ItemWithTray()))
+    assert shelf.tray is shelf.item.tray
+
+
 def test_an_object_that_a_constructor_builds_cannot_have_a_second_holder():
     item = ItemWithTray()
     first, second = restored([item, item])
