@@ -1,0 +1,6 @@
+"""A property test of ACTOR-5 and ACTOR-112: backpressure slows actors down, but never loses or deadlocks.
+
+Each seed connects ordinary and distributed actors, all with small mailboxes, into a random graph that may have
+cycles. Streams of messages walk along that graph while nodes restart gracefully. `plan` draws the graph, and
+`run` accounts for every send. No link breaks and no process crashes.
+"""
