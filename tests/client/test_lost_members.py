@@ -16,12 +16,8 @@ pytestmark = pytest.mark.usefixtures("no_task_errors")
 
 @pytest.mark.extended
 async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) -> None:
-    """A cluster without disks reuses tokens after a restart.
-
-    The old holder must not renew or release the new lease.
-    """
+    """The old holder must not renew or release the new lease, which has a higher token."""
     await cluster.start(1, persistence_dir=None)
-    await cluster.restart("n1")  # discards the entry that `start` appends, so that both logs begin alike
     leases: list[Lease] = []
 
     async def hold(client: Client) -> None:
@@ -34,7 +30,7 @@ async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) 
     await cluster.restart("n1")
     second = asyncio.create_task(hold(cluster.connect()))
     await asyncio.sleep(100)
-    assert leases[0].token == leases[1].token
+    assert leases[0].token < leases[1].token
     assert [lease.is_held for lease in leases] == [False, True]
     with pytest.raises(LeaseLostError, match="another cluster"):
         await first
