@@ -142,7 +142,8 @@ async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: A hanging snapshot thread blocks neither commits nor the shutdown."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     compacting = ("--snapshot-every", "1")
-    async with node(tmp_path, "rename", "1", *data, *ALONE, *compacting, module=HANGING) as hanging:
+    # The first two renames create the log and its marker.
+    async with node(tmp_path, "rename", "2", *data, *ALONE, *compacting, module=HANGING) as hanging:
         await hanging.ready()
         peer = await hanging.connect()
         await peer.greet()
