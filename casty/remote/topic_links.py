@@ -1,0 +1,331 @@
+"""Links the topics of two nodes with ordinary messages for the address `$topics` (spec TOPIC-1 to TOPIC-3).
+
+A node takes part from its first use of a topic, and finds the others that do with an ask. Each then sends the
+other a stream on its own connection: `open`, a `join` for each subscription, `sync`, and later changes. A node
+answers `sync` with `live`, and from then on sends each message that the peer has subscribed to. All state
+belongs to a connection, so nothing has to expire, and a new connection starts from nothing.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal, override
+
+from casty.actor import Envelope
+from casty.base.futures import resolve
+from casty.base.internal import Internal
+from casty.dead_letters import DeadLetter
+from casty.errors import (
+    ActorNotFoundError,
+    CastyError,
+    NodeUnreachableError,
+    NotPermittedError,
+    SerializationError,
+)
+from casty.network.connection import Connection
+from casty.network.observer import MeshObserver
+from casty.network.roles import ANY_ROLE, TOPICS
+from casty.raft.types import NodeId
+from casty.remote.messaging import RemoteMessaging
+from casty.remote.reaching import REACH_SECONDS
+from casty.runtime.registry import NAME_BYTES_MAX
+from casty.runtime.senders import current_actor
+from casty.serialization.expansion import plain_form
+from casty.topics import hub
+from casty.wire.messages import ActorMessage
+
+PUBLISHED_MAX: Final = 100
+"""A node that has published on this many topics reports a gap on all of a peer's, instead of naming them."""
+
+GAP_SECONDS: Final = 10.0
+"""How often the subscribers get a gap while some node may be publishing messages that cannot reach them."""
+
+
+@dataclass(slots=True)
+class _Link:
+    outgoing: Connection | None = None
+    incoming: Connection | None = None
+    topics: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
+    """The peer's subscriptions, as the names under each topic."""
+    name_count: int = 0
+    synced: int = 0
+    """The number in the peer's latest `sync`."""
+    is_live: bool = False
+    """Whether this node sends the peer everything that it has subscribed to."""
+    confirmed: int = 0
+    """The number of this node's latest `sync` that the peer has answered."""
+    late: dict[str, int] = field(default_factory=dict[str, int])
+    """The topics whose subscribers have not waited for that answer, each with the number that it needs."""
+
+
+class LinkedHub(hub.Hub, MeshObserver):
+    """The subscriptions of a node, and its links to the other nodes that use topics."""
+
+    def __init__(self, remote: RemoteMessaging) -> None:
+        super().__init__(remote.node.registry)
+        self._remote = remote
+        self._node = remote.node
+        self._mesh = remote.mesh
+        self._links: dict[NodeId, _Link] = {}
+        self._starting: asyncio.Task[None] | None = None
+        self._published: dict[str, None] = {}
+        self._sync = 1
+        self._joins = deque[tuple[int, str, float, asyncio.Future[None]]]()
+        """The number of the `sync`, the topic, the deadline and the future of each call of `confirm`."""
+        self._silent: set[NodeId] = set()
+        """The nodes that publish nothing, because they use no topics or have stopped gracefully."""
+        self._missing_since: dict[NodeId, float] = {}
+        self._mesh.subscribe(self)
+        self._node.on_tick(self._tick)
+
+    @override
+    async def ready(self) -> None:
+        self.registry.bind()
+        if self._starting is None and self._node.is_started and not self.is_closed:
+            self._starting = self._node.create_task(self._start())
+        if self._starting is not None and not self._starting.done():
+            await asyncio.wait([self._starting])
+        await super().ready()
+
+    async def _start(self) -> None:
+        """Wait briefly for the first links. A message that was published before them would cause a gap."""
+        for connection in self._mesh.routes.to_all("actor", ANY_ROLE):
+            self.route_opened(connection, "actor")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REACH_SECONDS):
+                await self._node.start_finished.wait()
+                while self._is_linking():
+                    await asyncio.sleep(0.002)
+
+    def _is_linking(self) -> bool:
+        remote = self._remote
+        if any(remote.reaches(each, ANY_ROLE) or remote.is_connecting(each) for each in self._missing()):
+            return True
+        return self._mesh.address_book.is_reaching_seeds or not all(it.is_live for it in self._links.values())
+
+    def _missing(self) -> list[NodeId]:
+        """Return the known nodes that may publish messages without sending them here."""
+        complete = self._silent | {
+            node_id for node_id, link in self._links.items() if link.confirmed and not link.late
+        }
+        return [each for each, _ in self._mesh.address_book.known() if each not in complete]
+
+    def _tick(self) -> None:
+        self._settle_joins()
+        now = self._node.loop.time()
+        self._silent &= {node_id for node_id, _ in self._mesh.address_book.known()}
+        self._missing_since = {each: self._missing_since.get(each, now) for each in self._missing()}
+        if any(now - since >= GAP_SECONDS for since in self._missing_since.values()):
+            self._missing_since.clear()
+            self.report_gap(self.audiences, "connection")
+
+    # ----------------------------------------------------------------------------------- the outgoing stream
+
+    @override
+    def route_opened(self, connection: Connection, lane: str) -> None:
+        if lane == "actor":
+            self._node.create_task(self._probe(connection))
+
+    async def _probe(self, connection: Connection) -> None:
+        with suppress(CastyError):  # the next connection is probed again
+            try:
+                await self._remote.ask_remote(connection.node_id, ANY_ROLE, TOPICS, ["probe"], None)
+            except ActorNotFoundError, NotPermittedError:  # the peer probes this node once it uses topics
+                self._silent.add(connection.node_id)
+            else:
+                self._open(connection)
+
+    def _open(self, heard_on: Connection) -> None:
+        """Begin this node's stream to a peer that has shown that it takes part."""
+        self._silent.discard(heard_on.node_id)
+        route = self._remote.connection_to(heard_on.node_id, ANY_ROLE)
+        if route is None or route.boot_id != heard_on.boot_id or self.is_closed:
+            return
+        link = self._links.setdefault(route.node_id, _Link())
+        if link.outgoing is not route:
+            link.outgoing, link.is_live = route, False
+            joins = (("join", topic, name) for topic, it in self.audiences.items() for name in it.names)
+            for message in (("open",), *joins, ("sync", self._sync)):
+                route.send(self._frame(*message))
+            self._go_live(link)
+
+    def _go_live(self, link: _Link) -> None:
+        """Answer the peer's latest `sync`, and name the topics on which it may have missed messages."""
+        if link.outgoing is not None and link.synced:
+            missed = [*self._published] if len(self._published) < PUBLISHED_MAX else None
+            link.outgoing.send(self._frame("live", link.synced, [] if link.is_live else missed))
+            link.is_live = True
+
+    def _frame(self, *message: object) -> bytes:
+        return self._node.wire.encode(ActorMessage(TOPICS, [*message]))
+
+    def _send_to_all(self, *message: object) -> None:
+        for link in self._links.values():
+            if link.outgoing is not None:
+                link.outgoing.send(self._frame(*message))
+
+    @override
+    def announce(self, op: Literal["join", "leave"], topic: str, name: str) -> None:
+        self._send_to_all(op, topic, name)
+
+    @override
+    def confirm(self, topic: str) -> asyncio.Future[None]:
+        self._sync += 1
+        self._send_to_all("sync", self._sync)
+        announced: asyncio.Future[None] = self._node.loop.create_future()
+        self._joins.append((self._sync, topic, self._node.loop.time() + REACH_SECONDS, announced))
+        self._settle_joins()
+        return announced
+
+    def _settle_joins(self) -> None:
+        """Let the subscribers go on that all peers know of, or that have waited long enough for a slow one."""
+        while self._joins:
+            number, topic, deadline, announced = self._joins[0]
+            behind = [link for link in self._links.values() if link.outgoing and link.confirmed < number]
+            if self._node.loop.time() < deadline and not all(link.late for link in behind):
+                return
+            for link in behind:
+                link.late[topic] = number
+            self._joins.popleft()
+            resolve(announced, None)
+
+    @override
+    async def publish(self, topic: str, message: object) -> None:
+        await self.ready()
+        # Encode first, so that an error does not depend on who subscribes, and nobody has got the message.
+        data = self._node.wire.values.encode(message)
+        frame = self._frame("message", topic, data)
+        if len(self._published) < PUBLISHED_MAX:
+            self._published[topic] = None
+        links = [(it, it.outgoing) for it in self._links.values() if it.is_live and topic in it.topics]
+        for _, route in links:
+            if route is not None and route.is_open:
+                sent = frame if route.reads_tables else self._frame("message", topic, plain_form(data))
+                with suppress(NodeUnreachableError):  # the peer's subscriptions have ended with its actors
+                    self._remote.queue(route, "", sent, current_actor.get())  # a later reply must follow it
+        self.deliver(topic, self.registry.copy(message), len(data))
+        for link, route in links:
+            if route is not None and route.out.is_busy:
+                try:
+                    await self._remote.wait_to_send(route, lambda: None)
+                except NodeUnreachableError:
+                    if link.is_live and link.outgoing is route:  # skip the peer until it reads again
+                        link.is_live = False
+                        self._mesh.pings.send(route, partial(self._go_live, link))
+        await self.pace()
+
+    @override
+    async def close(self) -> None:
+        """End the streams, and wait until the peers have read them. One that has missed messages sees a gap."""
+        await super().close()
+        routes = [link.outgoing for link in self._links.values() if link.outgoing is not None]
+        for link in self._links.values():
+            if link.outgoing is not None and (link.is_live or not self._published):
+                link.outgoing.send(self._frame("close"))
+            link.outgoing = None
+        self._settle_joins()
+        await self._mesh.pings.reach(routes)
+
+    # ----------------------------------------------------------------------------------- the incoming stream
+
+    def handle(self, address: str, envelope: Envelope) -> bool:
+        """Handle a node's message at once, before any later frame. Return False if it is not for topics."""
+        connection = self._mesh.sender
+        if address != TOPICS or connection is None or connection.hello is None or connection.hello.light:
+            return False
+        message, asker = envelope
+        link = self._links.get(connection.node_id)
+        if asker is not None:
+            asker.reply(None)
+            self._open(connection)
+        elif message == ["open"]:
+            link = self._links.setdefault(connection.node_id, _Link())
+            self._end_incoming(link, is_complete=False)
+            link.incoming = connection
+            self._open(connection)
+        elif link is not None and link.incoming is connection:
+            self._read(link, connection, message)
+        return True
+
+    def _read(self, link: _Link, connection: Connection, message: Any) -> None:
+        match message:
+            case ["message", str(topic), bytes(data)]:
+                connection.has_received_messages = True
+                if topic in self.audiences:
+                    self._receive(connection, topic, data)
+            case ["join", str(topic), str(name)] if name not in link.topics.get(topic, ()):
+                if link.name_count >= hub.NAMES_MAX or max(len(topic), len(name)) > NAME_BYTES_MAX:
+                    self._drop(f"node {connection.node_id} has too many subscriptions, or too long a name")
+                    connection.close()
+                    return
+                link.topics.setdefault(topic, set()).add(name)
+                link.name_count += 1
+                self.presence_changed(topic, [name])
+            case ["leave", str(topic), str(name)] if name in link.topics.get(topic, ()):
+                link.topics[topic].remove(name)
+                link.name_count -= 1
+                if not link.topics[topic]:
+                    del link.topics[topic]
+                self.presence_changed(topic, [name])
+            case ["sync", int(number)]:
+                link.synced = number
+                self._go_live(link)
+            case ["live", int(number), None | [*_] as missed]:
+                link.confirmed = number
+                late = [topic for topic, needed in link.late.items() if needed <= number]
+                topics = self.audiences if missed is None else dict.fromkeys([*late, *map(str, missed)])
+                self.report_gap(topics, "connection")
+                for topic in late:
+                    del link.late[topic]
+                self._settle_joins()
+            case ["close"]:
+                self._end_incoming(link, is_complete=link.outgoing is not None)
+                link.outgoing = None
+                self._silent.add(connection.node_id)
+                del self._links[connection.node_id]
+                self._settle_joins()
+            case _:
+                pass  # a later release may add operations
+
+    def _receive(self, connection: Connection, topic: str, data: bytes) -> None:
+        admission = self._mesh.admission
+        try:
+            if not admission.admit_inner(connection, data):
+                raise SerializationError("it is too expensive to decode")
+            message = admission.codec_for(connection).values.decode(data)
+            if isinstance(message, Internal) and not connection.may_send_internal:
+                raise admission.refuse_internal(connection, TOPICS, message)
+        except CastyError as error:
+            self._drop(f"a message of node {connection.node_id} for the topic {topic!r} is unreadable: {error}")
+            self.report_gap([topic], "unreadable")
+        else:
+            self.deliver(topic, message, len(data))
+
+    def _drop(self, reason: str) -> None:
+        self.registry.dead_letters.add(DeadLetter(None, TOPICS, self._node.known_as, reason))
+
+    @override
+    def connection_ended(self, connection: Connection) -> None:
+        if link := self._links.get(connection.node_id):
+            if link.outgoing is connection:
+                link.outgoing, link.is_live = None, False
+            if link.incoming is connection:
+                self._end_incoming(link, is_complete=False)
+            if link.outgoing is None and link.incoming is None:
+                del self._links[connection.node_id]
+            self._settle_joins()
+
+    def _end_incoming(self, link: _Link, *, is_complete: bool) -> None:
+        if link.incoming is not None:
+            self.report_gap(link.late if is_complete else self.audiences, "connection")
+        for topic, names in link.topics.items():
+            self.presence_changed(topic, names)
+        link.incoming, link.topics, link.is_live = None, {}, False
+        link.name_count = link.synced = link.confirmed = 0
+
+    @override
+    def remote_names(self, topic: str) -> Iterable[set[str]]:
+        return [link.topics[topic] for link in self._links.values() if topic in link.topics]

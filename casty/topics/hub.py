@@ -1,0 +1,196 @@
+"""The subscribers of one system, by topic."""
+
+import asyncio
+import sys
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Final, Literal
+
+from casty.errors import OverloadedError, SystemStoppedError
+from casty.runtime.cell import Cell
+from casty.runtime.registry import Registry
+from casty.topics.events import Gap, Presence, Reason
+from casty.topics.subscribers import Inbox, Item, Subscriber
+
+NAMES_MAX = 200_000
+"""The limit on a system's distinct pairs of a topic and a name. Every other node keeps a copy of them."""
+
+PRESENCE_SECONDS: Final = 0.1
+"""Changes of presence are collected for this long. Otherwise, n arrivals would cause n * n events."""
+
+_WAKE_MAX: Final = 1024
+"""The number of readers that one event, or one iteration of the loop, wakes."""
+
+_BURST: Final = 32
+"""`publish` yields after this many messages. Otherwise, even a fast subscriber would fall behind."""
+
+
+@dataclass(slots=True)
+class Audience:
+    """The local subscribers of one topic."""
+
+    names: Counter[str] = field(default_factory=Counter[str])
+    subscribers: dict[Subscriber, None] = field(default_factory=dict[Subscriber, None])
+    announced: asyncio.Future[None] | None = None
+    """Done once the other nodes send this topic's messages, or a gap is certain to follow."""
+
+
+class Hub:
+    """Passes events to the local subscribers. `LinkedHub` overrides the methods that concern other nodes."""
+
+    def __init__(self, registry: Registry) -> None:
+        self.registry = registry
+        self.audiences: dict[str, Audience] = {}
+        self.inboxes: dict[Cell, dict[str, Inbox]] = {}
+        self.is_closed = False
+        self._name_count = self._published_count = 0
+        self._changed: dict[str, None] = {}
+        self._to_wake = deque[asyncio.Future[None]]()
+
+    async def ready(self) -> None:
+        """Wait until the hub can be used. Raise SystemStoppedError after the shutdown."""
+        self.registry.bind()
+        if self.is_closed:
+            await asyncio.sleep(0)
+            raise SystemStoppedError("the actor system has been shut down, and its topics with it")
+
+    def announce(self, op: Literal["join", "leave"], topic: str, name: str) -> None:
+        """Tell the other nodes of a change in this one's subscriptions."""
+
+    def confirm(self, topic: str) -> asyncio.Future[None] | None:
+        """Return the future for `Audience.announced`, or None if no other node is involved."""
+        return None
+
+    def remote_names(self, topic: str) -> Iterable[set[str]]:
+        return ()
+
+    async def publish(self, topic: str, message: object) -> None:
+        await self.ready()
+        self.deliver(topic, self.registry.copy(message), sys.getsizeof(message))
+        await self.pace()
+
+    async def pace(self) -> None:
+        self._published_count += 1
+        if not self._published_count % _BURST or self.registry.budget.is_spent():
+            await asyncio.sleep(0)
+
+    def deliver(self, topic: str, message: object, size: int) -> None:
+        if (audience := self.audiences.get(topic)) is not None:
+            item = message, size
+            self._wake(
+                [
+                    each.offer(item if isinstance(message, each.accepted) else self._gap(topic, "unreadable"))
+                    for each in audience.subscribers
+                ]
+            )
+
+    def report_gap(self, topics: Iterable[str], reason: Reason) -> None:
+        audiences = [(topic, self.audiences[topic]) for topic in topics if topic in self.audiences]
+        self._wake([each.offer(self._gap(topic, reason)) for topic, it in audiences for each in it.subscribers])
+
+    def _gap(self, topic: str, reason: Reason) -> Item:
+        self.registry.topic_gaps[reason] += 1
+        return Gap(topic, reason), 0
+
+    def catch_up(self, subscriber: Subscriber) -> None:
+        """Give a subscriber that has dropped messages its gap, and the presence that it may have missed."""
+        subscriber.is_behind = False
+        subscriber.offer(self._gap(subscriber.topic, "slow"), force=True)
+        self._show_first(subscriber)
+
+    def _wake(self, readers: list[asyncio.Future[None] | None]) -> None:
+        """Wake the first readers now, and the rest later. All at once could hold up heartbeats for seconds."""
+        is_idle = not self._to_wake
+        self._to_wake += filter(None, readers)
+        if is_idle:
+            self._wake_some()
+
+    def _wake_some(self) -> None:
+        to_wake = self._to_wake
+        for _ in range(min(len(to_wake), _WAKE_MAX)):
+            if not (reader := to_wake.popleft()).done():
+                reader.set_result(None)
+        if to_wake:
+            self.registry.loop.call_soon(self._wake_some)
+
+    async def add(self, subscriber: Subscriber) -> None:
+        await self.ready()
+        topic = subscriber.topic
+        audience = self.audiences.get(topic) or Audience()
+        if subscriber.name not in audience.names and self._name_count >= NAMES_MAX:
+            await asyncio.sleep(0)
+            raise OverloadedError(
+                f"cannot subscribe to {topic!r}: this system already has {NAMES_MAX:,} pairs of a topic and a "
+                "name; end some subscriptions, or spread them over more nodes"
+            )
+        is_first = not audience.names
+        self.audiences[topic] = audience
+        self._count(audience, subscriber, +1)
+        try:
+            if is_first:
+                audience.announced = self.confirm(topic)
+            if audience.announced is not None and not audience.announced.done():
+                await asyncio.shield(audience.announced)
+            await self.registry.checkpoint()
+            await self.ready()
+        except BaseException:
+            self.remove(subscriber)
+            raise
+        audience.subscribers[subscriber] = None
+        self._show_first(subscriber)
+
+    def remove(self, subscriber: Subscriber) -> None:
+        subscriber.end()
+        audience = self.audiences[subscriber.topic]
+        audience.subscribers.pop(subscriber, None)
+        self._count(audience, subscriber, -1)
+
+    def _count(self, audience: Audience, subscriber: Subscriber, change: Literal[1, -1]) -> None:
+        topic, name = subscriber.topic, subscriber.name
+        before = audience.names[name]
+        audience.names[name] += change
+        if not audience.names[name]:
+            del audience.names[name]
+        if not before or name not in audience.names:
+            self._name_count += change
+            self.announce("leave" if before else "join", topic, name)
+            self.presence_changed(topic, [name])
+        if not audience.names:
+            del self.audiences[topic]
+
+    def present(self, topic: str) -> frozenset[str]:
+        here = self.audiences[topic].names if topic in self.audiences else ()
+        return frozenset(here).union(*self.remote_names(topic)) - {""}
+
+    def presence_changed(self, topic: str, names: Iterable[str]) -> None:
+        if topic in self.audiences and any(names) and not self.is_closed:
+            if not self._changed:
+                self.registry.loop.call_later(PRESENCE_SECONDS, self._show_changes)
+            self._changed[topic] = None
+
+    def _show_first(self, subscriber: Subscriber) -> None:
+        if subscriber.name:
+            subscriber.shown = names = self.present(subscriber.topic)
+            subscriber.offer((Presence(subscriber.topic, names), sys.getsizeof(names)), force=True)
+
+    def _show_changes(self) -> None:
+        changed, self._changed = self._changed, {}
+        readers: list[asyncio.Future[None] | None] = []
+        for topic in filter(self.audiences.__contains__, changed):
+            names = self.present(topic)
+            item = Presence(topic, names), sys.getsizeof(names)
+            differs = cache(names.__ne__)  # most subscribers were shown the same set, which may be large
+            for each in self.audiences[topic].subscribers:
+                if each.name and differs(each.shown):
+                    readers.append(each.offer(item))
+                each.shown = names
+        self._wake(readers)
+
+    async def close(self) -> None:
+        """End the iterators, after the events that they have queued."""
+        self.is_closed = True
+        for audience in self.audiences.values():
+            for each in audience.subscribers:
+                each.end()
