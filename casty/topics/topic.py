@@ -82,7 +82,7 @@ class Topic[M]:
             backlog: With this many messages of any kind in the mailbox, miss new ones until those are handled.
 
         Raises:
-            TypeError: The actor does not accept the topic's messages, `Gap`, or the `Presence` that it asks for.
+            TypeError: The actor does not accept the topic's messages, `Gap`, or the `Presence` it asks for.
             ValueError: The actor's mailbox drops or refuses messages when it is full.
         """
         cell = self._cell_of(ctx)
