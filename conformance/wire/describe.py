@@ -216,7 +216,21 @@ def _actor(message: Message) -> str:
 
 
 def _actor_message(message: Message) -> Iterable[str]:
-    yield from (_actor(message), value_text(message["message"]))
+    yield _actor(message)
+    match published_message(message):
+        case topic, data:
+            yield f"topic={value_text(topic)} {encoded_text(data)}"
+        case None:
+            yield value_text(message["message"])
+
+
+def published_message(message: Message) -> tuple[str, bytes] | None:
+    """Return the topic and the encoded value, if a frame carries a published message (TOPIC-1)."""
+    match message.kind, message.name, message.get("message"):
+        case "ACTOR_MSG", "$topics", ["message", str(topic), bytes(data)]:
+            return topic, data
+        case _:
+            return None
 
 
 def _lookup(message: Message) -> Iterable[str]:

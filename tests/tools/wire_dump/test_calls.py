@@ -257,6 +257,14 @@ def test_redaction_covers_execute_its_results_and_the_readers_of_the_log(tool: T
         assert hidden and b"secret".hex() not in hidden
 
 
+def test_a_published_message_is_decoded_unless_it_is_redacted(tool: Tool) -> None:
+    """[TOPIC-1]"""
+    frame = encode(message("ACTOR_MSG", "$topics", message=["message", "room/7", SECRET])).encode()
+    assert "actor=$topics topic='room/7' Pay(card='secret')" in tool(frame).out
+    hidden = tool(frame, "--redact", "*.card", "-o", "hex").out
+    assert hidden and b"secret".hex() not in hidden
+
+
 def test_redaction_covers_optional_fields(tool: Tool) -> None:
     frame = ask(1, value=Dataclass("Pay", {"card?": pack("secret"), "payer?": pack({"card": "secret"})}))
     assert tool(frame, "-o", "hex").out.count(b"secret".hex()) == 2

@@ -3,8 +3,8 @@
 The option takes ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. Replies do not
 name their actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
 contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides
-commands and their results, the encoded messages and replies of relayed calls, the errors in replies, and the
-contents of REQUESTS and RESPONSES.
+commands and their results, the messages of topics, the encoded messages and replies of relayed calls, the
+errors in replies, and the contents of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -94,6 +94,8 @@ def _message(receiver: str, value: Any, redactions: Sequence[tuple[str, str]]) -
             value = _zeroed(value)
         case {"commands": items} if receiver == "$commands":  # EXECUTE-6
             value = value | {"commands": _zeroed(items)}
+        case ["message", *_] if receiver == "$topics":  # TOPIC-1
+            value = _zeroed(value)
         case ["client ask" | "client send", *_]:  # SHARD-8
             value = _zeroed(value)
         case _:
