@@ -1,4 +1,4 @@
-"""The built-in `$monitor` actor, which reports this node's message counts and failures to the dashboard."""
+"""The built-in `$monitor` actor, which reports this node's message counts, failures and busy actors."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any, Final, cast
 
 from casty.actor import Asker, Context
 from casty.base.text import shown
+from casty.cluster.busy_actors import BusyActors
 from casty.cluster.traffic import read_traffic
 from casty.errors import CastyError, NotPermittedError
 from casty.raft_host.host import RaftHost
@@ -20,9 +21,9 @@ REUSE_FACTOR: Final = 20
 
 
 class MonitorService(Service):
-    """The built-in `$monitor` actor, which reports this node's message statistics and recent failures.
+    """The built-in `$monitor` actor, which reports this node's message statistics, failures and busy actors.
 
-    See MONITOR-1 and MONITOR-2 in the specification.
+    See MONITOR-1 to MONITOR-3 in the specification.
     """
 
     def __init__(self, host: RaftHost) -> None:
@@ -30,6 +31,7 @@ class MonitorService(Service):
         self._host = host
         self._traffic: dict[str, Any] = {}
         self._traffic_expires = 0.0
+        self._busy_actors = BusyActors(host.node)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         context = cast("MessageContext", ctx)
@@ -38,9 +40,12 @@ class MonitorService(Service):
                 ctx.reply(self._recent_traffic())
             case {"op": "failures", "id": None | str() as failure_id}:
                 self._reply_with_failures(context, failure_id)
+            # An administrator's call is written to the audit log, which a dashboard's polling would flood.
+            case {"op": "busy" | "poll_busy"}:
+                self.reply_later(ctx, self._busy_actors.report())
             case _:
                 text = (
-                    f"{MONITOR_SERVICE} accepts only 'traffic' and 'failures' requests "
+                    f"{MONITOR_SERVICE} accepts only 'traffic', 'failures', 'busy' and 'poll_busy' requests "
                     "with their required fields"
                 )
                 context.fail(CastyError(f"{text}, not {shown(msg)}"))

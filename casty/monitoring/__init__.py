@@ -9,6 +9,7 @@
    one of the `alerts`.
 
 `http` serves the probes, the metrics (`metrics`, `exposition`) and the web page, for which `traffic`
-collects every node's counters. The page shows stored actors (`browse`, `values`) and recent failures
-(`failures`) only if browsing is on; otherwise `redaction` removes application data from the report.
+collects every node's counters, and `busy_actors` its slow actors. The page shows stored actors (`browse`,
+`values`) and recent failures (`failures`) only if browsing is on; otherwise `redaction` removes application
+data from the report.
 """

@@ -28,6 +28,7 @@ from casty.runtime.failure_log import (
     Failure,
     Source,
 )
+from casty.sharding.calls import public_address
 
 NO_TRACEBACK: Final = "None. Casty itself failed the message, or the exception was raised in a job's worker."
 WORKERS_NOTE: Final = (
@@ -36,8 +37,6 @@ WORKERS_NOTE: Final = (
 
 _ID: Final = re.compile("[0-9a-f]{1,32}")
 _SOURCES: Final[frozenset[str]] = frozenset(get_args(Source.__value__))
-_INSTANCE_ADDRESS: Final = re.compile("@(.+/.+)#[0-9]+")
-"""Matches the local address of an instance of a distributed actor, such as `@room/42#7`."""
 
 
 async def failure_list(parts: Parts) -> list[dict[str, Any]]:
@@ -149,9 +148,7 @@ def _actor_cell(failure: Failure) -> str | Link:
     address = failure.actor
     if failure.source != "actor" and store_keys.is_address(address):
         return named_link("actor", address)
-    if instance := _INSTANCE_ADDRESS.fullmatch(address):
-        return printable(instance[1])
-    return printable(address)
+    return printable(public_address(address))
 
 
 def _message_text(failure: Failure) -> str:

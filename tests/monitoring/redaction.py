@@ -8,7 +8,7 @@ from tests.monitoring.http_client import get
 
 KEY = "ann@example.com"
 PATHS = (
-    *("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/traffic"),
+    *("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/traffic", "/busy"),
     *("/browse?view=type&name=user", "/browse?view=failures"),
 )
 

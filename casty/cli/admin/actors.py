@@ -1,4 +1,4 @@
-"""`casty actors`: inspect replicated actors, and manage the outbox and job queues."""
+"""`casty actors`: inspect actors, and manage the outbox and job queues."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base.shell import UNQUOTABLE, shell_word
 from casty.base.text import clipped, escape_name, printable
+from casty.cli.admin.busy_actors import show_busy_actors
 from casty.cli.admin.progress import run_scan
 from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.admin.tables import Block, TextTable, format_blocks
@@ -49,6 +50,7 @@ _READ_ONLY_UNLESS: Final[Mapping[str, tuple[str, ...]]] = {
     "list": (),
     "show": (),
     "top": (),
+    "busy": (),
     "outbox": ("retry", "drop", "retry_all", "drop_all"),
     "jobs": ("cancel", "retry", "drop", "retry_all", "drop_all"),
     "leases": ("lease", "break_singleton"),
@@ -95,6 +97,8 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         _print(decoded, lambda answer: _actor_lines(answer, arguments.options), arguments)
     elif arguments.action == "top":
         _print(await run_scan(system, "top", arguments.timeout), _top_lines, arguments)
+    elif arguments.action == "busy":
+        await show_busy_actors(system, arguments)
     elif arguments.action == "jobs":
         await _jobs(system, arguments)
     else:
