@@ -73,6 +73,10 @@ GROUPS: Final = {
         Operation("forward", seconds=0.2),
         Operation("forward", 64, seconds=0.2),
     ),
+    "topics": (
+        Operation("publish", batch=100, seconds=0.3),
+        Operation("fan_out", batch=10, seconds=0.3),
+    ),
 }
 
 

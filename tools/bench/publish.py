@@ -18,7 +18,7 @@ from bench.table import format_duration, title_of
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/performance.md"
-TABULATED: Final = ("client", "local", "remote", "log", "tpcc", "sweep", "sizes", "failover", "large")
+TABULATED: Final = ("client", "local", "remote", "log", "topics", "tpcc", "sweep", "sizes", "failover", "large")
 """The groups whose results are stored in `RESULTS`, and shown in `PAGE`."""
 PUBLISHED: Final = (*TABULATED, "overload")
 """The groups that `--publish` accepts. The manual has only a chart of `overload`."""

@@ -51,6 +51,7 @@ class System(NamedTuple):
 
 CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "echo", "log"))
 SHOP: Final = System(CASTY.name, "casty_shop", ("transfers", "checkouts"))
+TOPICS: Final = System(CASTY.name, "casty_topics", ("topics",))
 BASELINE: Final = CASTY._replace(name="baseline")
 ETCD: Final = System(
     "etcd",
@@ -121,6 +122,14 @@ PEERS: Final = (
         "pysyncobj",
         unsupported=("execute", "forward"),
         note="keeps its log in memory and does not sync",
+    ),
+    System(
+        "Redis",
+        "redis_py",
+        ("topics",),
+        "redis[hiredis]",
+        "redis-server",
+        note="asyncio redis-py with hiredis; a batch of JSON is one pipeline; subscribers share a connection",
     ),
     System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
 )

@@ -28,13 +28,15 @@ TITLES: Final = {
     ("log", "execute"): "execute",
     ("log", "append"): "append_command",
     ("log", "forward"): "append from a follower",
+    ("topics", "publish"): "publish to 1 subscriber",
+    ("topics", "fan_out"): "publish to 1,000 subscribers",
     ("tpcc", "mix"): "TPC-C mix",
 }
 
 
 def title_of(result: Result) -> str:
     title = TITLES[result.group, result.work]
-    return title if result.group == "local" else f"{title}, {result.in_flight:,} at a time"
+    return title if result.group in ("local", "topics") else f"{title}, {result.in_flight:,} at a time"
 
 
 def table_of(result: Result) -> str:
