@@ -8,12 +8,13 @@ therefore a lower bound.
 
 import asyncio
 import heapq
+import inspect
 import linecache
 from collections.abc import Iterable
 from itertools import batched
 from pathlib import PurePath
 from types import CoroutineType, FrameType
-from typing import Any, Final, TypedDict, cast
+from typing import Any, Final, TypedDict
 from weakref import WeakKeyDictionary
 
 from casty.base.addresses import is_reserved
@@ -96,13 +97,14 @@ class BusyActors:
             fullest = heapq.nlargest(RANKED_MAX, fullest + busy, key=lambda cell: cell.queued)
             await asyncio.sleep(0)
         leading = dict.fromkeys([*oldest, *(cell for cell in fullest if cell.queued)])
-        return {"busy": count, "actors": [self._describe(cell) for cell in leading if cell.is_busy]}
+        now = self._node.loop.time()  # read once, so that equally old handlers keep their order on the page
+        return {"busy": count, "actors": [self._describe(cell, now) for cell in leading if cell.is_busy]}
 
     def _oldest(self, cells: Iterable[Cell]) -> list[Cell]:
         now = self._node.loop.time()
         return heapq.nlargest(RANKED_MAX, cells, key=lambda cell: self._age(cell, now))
 
-    def _describe(self, cell: Cell) -> BusyActor:
+    def _describe(self, cell: Cell, now: float) -> BusyActor:
         frames = _frames_of(cell)
         location = code = None
         if (frame := _awaiting_frame(frames, cell.kind)) is not None:
@@ -112,7 +114,7 @@ class BusyActors:
         return {
             "actor": _clipped(public_address(cell.ref.address)),
             "actor_class": _clipped(class_label(cell.kind)),
-            "seconds": round(self._age(cell, self._node.loop.time()), 3),
+            "seconds": round(self._age(cell, now), 3),
             "queued": cell.queued,
             "message_class": _message_class(frames),
             "location": location,
@@ -125,7 +127,7 @@ def _handler_of(cell: Cell) -> Handler | None:
     if cell.task is None:
         return None
     awaited: object = getattr(cell.task.get_coro(), "cr_await", None)
-    return cast("Handler", awaited) if isinstance(awaited, CoroutineType) else None
+    return awaited if inspect.iscoroutine(awaited) else None
 
 
 def _frames_of(cell: Cell) -> list[FrameType]:
