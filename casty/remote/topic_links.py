@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, Literal, override
 
 from casty.actor import Envelope
+from casty.base._protocol import ACTOR_MSG
 from casty.base.futures import resolve
 from casty.base.internal import Internal
 from casty.dead_letters import DeadLetter
@@ -34,8 +35,9 @@ from casty.remote.reaching import REACH_SECONDS
 from casty.runtime.registry import NAME_BYTES_MAX
 from casty.runtime.senders import current_actor
 from casty.serialization.expansion import plain_form
+from casty.serialization.packing import pack
 from casty.topics import hub
-from casty.wire.messages import ActorMessage
+from casty.wire.frames import encode_frame
 
 PUBLISHED_MAX: Final = 100
 """A node that has published on this many topics reports a gap on all of a peer's, instead of naming them."""
@@ -160,7 +162,7 @@ class LinkedHub(hub.Hub, MeshObserver):
             link.is_live = True
 
     def _frame(self, *message: object) -> bytes:
-        return self._node.wire.encode(ActorMessage(TOPICS, [*message]))
+        return encode_frame(ACTOR_MSG, TOPICS, pack([*message]), self._node.wire.frame_bytes_max)
 
     def _send_to_all(self, *message: object) -> None:
         for link in self._links.values():

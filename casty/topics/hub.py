@@ -87,11 +87,15 @@ class Hub:
             )
 
     def report_gap(self, topics: Iterable[str], reason: Reason) -> None:
-        audiences = [(topic, self.audiences[topic]) for topic in topics if topic in self.audiences]
-        self._wake([each.offer(self._gap(topic, reason)) for topic, it in audiences for each in it.subscribers])
+        readers: list[asyncio.Future[None] | None] = []
+        for topic in filter(self.audiences.__contains__, topics):
+            subscribers = self.audiences[topic].subscribers
+            item = self._gap(topic, reason, len(subscribers))
+            readers += [each.offer(item) for each in subscribers]
+        self._wake(readers)
 
-    def _gap(self, topic: str, reason: Reason) -> Item:
-        self.registry.topic_gaps[reason] += 1
+    def _gap(self, topic: str, reason: Reason, count: int = 1) -> Item:
+        self.registry.topic_gaps[reason] += count
         return Gap(topic, reason), 0
 
     def catch_up(self, subscriber: Subscriber) -> None:
@@ -104,7 +108,7 @@ class Hub:
         """Wake the first readers now, and the rest later. All at once could hold up heartbeats for seconds."""
         is_idle = not self._to_wake
         self._to_wake += filter(None, readers)
-        if is_idle:
+        if is_idle and self._to_wake:
             self._wake_some()
 
     def _wake_some(self) -> None:
