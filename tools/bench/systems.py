@@ -89,6 +89,14 @@ DBOS: Final = System(
     note="a library; it stores its workflows in that PostgreSQL",
     client_note="a checkout is a workflow of two transactions and one step, on that PostgreSQL",
 )
+REDIS: Final = System(
+    "Redis",
+    "redis_py",
+    ("topics",),
+    "redis[hiredis]",
+    "redis-server",
+    note="asyncio redis-py with hiredis and JSON; it awaits each `publish`, and subscribers share a connection",
+)
 PEERS: Final = (
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
     System(
@@ -123,13 +131,9 @@ PEERS: Final = (
         unsupported=("execute", "forward"),
         note="keeps its log in memory and does not sync",
     ),
-    System(
-        "Redis",
-        "redis_py",
-        ("topics",),
-        "redis[hiredis]",
-        "redis-server",
-        note="asyncio redis-py with hiredis; a batch of JSON is one pipeline; subscribers share a connection",
+    REDIS,
+    REDIS._replace(
+        name="Redis pipeline", module="redis_pipeline", note="the same, if the publisher collects each batch"
     ),
     System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
 )

@@ -14,7 +14,7 @@ from bench.worker import Options, Worker, free_ports, start_worker
 
 
 @asynccontextmanager
-async def topics(options: Options) -> AsyncIterator[Worker]:
+async def topics(options: Options, *, is_pipelined: bool = False) -> AsyncIterator[Worker]:
     [port] = free_ports(1)
     arguments = ("--bind", "127.0.0.1", "--port", str(port), "--save", "")
     server = await asyncio.create_subprocess_exec("redis-server", *arguments, stdout=asyncio.subprocess.DEVNULL)
@@ -26,8 +26,11 @@ async def topics(options: Options) -> AsyncIterator[Worker]:
             pipeline = client.pipeline(transaction=False)
 
             async def publish(name: str, said: Said) -> None:
+                if not is_pipelined:
+                    await client.publish(name, json.dumps(vars(said)))
+                    return
                 pipeline.publish(name, json.dumps(vars(said)))
-                if not said.left:  # a round trip for each message would triple the time
+                if not said.left:
                     await pipeline.execute()
 
             workloads = {
