@@ -80,6 +80,8 @@ class LinkedHub(hub.Hub, MeshObserver):
         self._silent: set[NodeId] = set()
         """The nodes that publish nothing, because they use no topics or have stopped gracefully."""
         self._missing_since: dict[NodeId, float] = {}
+        self._lost: dict[NodeId, bytes | None] = {}
+        """The nodes that were out of reach, each with the boot id of its last stream, until their `live`."""
         self._mesh.subscribe(self)
         self._node.on_tick(self._tick)
 
@@ -120,25 +122,34 @@ class LinkedHub(hub.Hub, MeshObserver):
         now = self._node.loop.time()
         self._silent &= {node_id for node_id, _ in self._mesh.address_book.known()}
         self._missing_since = {each: self._missing_since.get(each, now) for each in self._missing()}
-        if any(now - since >= GAP_SECONDS for since in self._missing_since.values()):
-            self._missing_since.clear()
+        for each, since in self._missing_since.items():
+            if now - since >= REACH_SECONDS and each not in self._links:
+                self._lost.setdefault(each, None)
+        # A lost node that is forgotten, or is back without topics, sends no `live` for its last messages.
+        gone = self._lost.keys() - self._missing_since.keys()
+        if gone or any(now - since >= GAP_SECONDS for since in self._missing_since.values()):
+            self._lost = {each: boot_id for each, boot_id in self._lost.items() if each not in gone}
+            self._missing_since = dict.fromkeys(self._missing_since, now)
             self.report_gap(self.audiences, "connection")
 
     # ----------------------------------------------------------------------------------- the outgoing stream
 
     @override
     def route_opened(self, connection: Connection, lane: str) -> None:
-        if lane == "actor":
+        if lane == "actor" and not self.is_closed:
             self._node.create_task(self._probe(connection))
 
     async def _probe(self, connection: Connection) -> None:
+        """Ask whether a peer takes part. Its own probe or its `close` can overtake the answer, and then win."""
         with suppress(CastyError):  # the next connection is probed again
             try:
                 await self._remote.ask_remote(connection.node_id, ANY_ROLE, TOPICS, ["probe"], None)
             except ActorNotFoundError, NotPermittedError:  # the peer probes this node once it uses topics
-                self._silent.add(connection.node_id)
+                if self._links.get(connection.node_id, _Link()).outgoing is not connection:
+                    self._silent.add(connection.node_id)
             else:
-                self._open(connection)
+                if connection.node_id not in self._silent:
+                    self._open(connection)
 
     def _open(self, heard_on: Connection) -> None:
         """Begin this node's stream to a peer that has shown that it takes part."""
@@ -186,7 +197,9 @@ class LinkedHub(hub.Hub, MeshObserver):
         """Let the subscribers go on that all peers know of, or that have waited long enough for a slow one."""
         while self._joins:
             number, topic, deadline, announced = self._joins[0]
-            behind = [link for link in self._links.values() if link.outgoing and link.confirmed < number]
+            behind = [
+                it for it in self._links.values() if (it.outgoing or it.confirmed) and it.confirmed < number
+            ]
             if self._node.loop.time() < deadline and not all(link.late for link in behind):
                 return
             for link in behind:
@@ -241,6 +254,8 @@ class LinkedHub(hub.Hub, MeshObserver):
         message, asker = envelope
         link = self._links.get(connection.node_id)
         if asker is not None:
+            if self.is_closed:
+                return False
             asker.reply(None)
             self._open(connection)
         elif message == ["open"]:
@@ -259,7 +274,8 @@ class LinkedHub(hub.Hub, MeshObserver):
                 if topic in self.audiences:
                     self._receive(connection, topic, data)
             case ["join", str(topic), str(name)] if name not in link.topics.get(topic, ()):
-                if link.name_count >= hub.NAMES_MAX or max(len(topic), len(name)) > NAME_BYTES_MAX:
+                size = max(len(topic.encode()), len(name.encode()))
+                if link.name_count >= hub.NAMES_MAX or size > NAME_BYTES_MAX:
                     self._drop(f"node {connection.node_id} has too many subscriptions, or too long a name")
                     connection.close()
                     return
@@ -277,6 +293,8 @@ class LinkedHub(hub.Hub, MeshObserver):
                 self._go_live(link)
             case ["live", int(number), None | [*_] as missed]:
                 link.confirmed = number
+                if self._lost.pop(connection.node_id, connection.boot_id) != connection.boot_id:
+                    missed = None  # this process cannot know what an earlier one has published
                 late = [topic for topic, needed in link.late.items() if needed <= number]
                 topics = self.audiences if missed is None else dict.fromkeys([*late, *map(str, missed)])
                 self.report_gap(topics, "connection")
@@ -314,6 +332,9 @@ class LinkedHub(hub.Hub, MeshObserver):
         if link := self._links.get(connection.node_id):
             if link.outgoing is connection:
                 link.outgoing, link.is_live = None, False
+                # The peer forgets this node's subscriptions, even if its own stream goes on.
+                self._sync += 1
+                link.late |= dict.fromkeys(self.audiences, self._sync)
             if link.incoming is connection:
                 self._end_incoming(link, is_complete=False)
             if link.outgoing is None and link.incoming is None:
@@ -323,6 +344,8 @@ class LinkedHub(hub.Hub, MeshObserver):
     def _end_incoming(self, link: _Link, *, is_complete: bool) -> None:
         if link.incoming is not None:
             self.report_gap(link.late if is_complete else self.audiences, "connection")
+            if not is_complete:
+                self._lost.setdefault(link.incoming.node_id, link.incoming.boot_id)
         for topic, names in link.topics.items():
             self.presence_changed(topic, names)
         link.incoming, link.topics, link.is_live = None, {}, False

@@ -1,6 +1,7 @@
 """The subscribers of one system, by topic."""
 
 import asyncio
+import gc
 import sys
 from collections import Counter, deque
 from collections.abc import Iterable
@@ -68,7 +69,8 @@ class Hub:
 
     async def publish(self, topic: str, message: object) -> None:
         await self.ready()
-        self.deliver(topic, self.registry.copy(message), sys.getsizeof(message))
+        parts = [each for each in gc.get_referents(message) if not isinstance(each, type)]  # fields or items
+        self.deliver(topic, self.registry.copy(message), sum(map(sys.getsizeof, [message, *parts])))
         await self.pace()
 
     async def pace(self) -> None:
@@ -198,3 +200,4 @@ class Hub:
         for audience in self.audiences.values():
             for each in audience.subscribers:
                 each.end()
+            audience.subscribers.clear()  # or they would get a gap for each connection that this node closes

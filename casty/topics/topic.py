@@ -87,9 +87,7 @@ class Topic[M]:
         """
         cell = self._cell_of(ctx)
         if isinstance(mailbox := cell.new_mailbox(), BoundedMailbox) and mailbox.when_full != "wait":
-            raise ValueError(
-                f"a mailbox with {mailbox.when_full!r} would lose events silently; use 'wait'"
-            )
+            raise ValueError(f"a mailbox with {mailbox.when_full!r} would lose events silently; use 'wait'")
         for kind in (*self._accepted, Gap, *([] if present_as is None else [Presence])):
             if cell.accepted is not None and not issubclass(kind, cell.accepted):
                 raise TypeError(f"add {kind.__name__} to the message type of {cell.kind.__qualname__}")
@@ -100,6 +98,8 @@ class Topic[M]:
         inboxes = hub.inboxes[cell]
         await hub.add(inbox)
         if hub.inboxes.get(cell) is inboxes:
+            if (replaced := inboxes.get(self.name)) and replaced.is_behind:
+                hub.catch_up(replaced)
             self.unsubscribe_actor(ctx)
             inboxes[self.name] = inbox
         else:  # the caller is a task that has outlived its actor

@@ -189,7 +189,9 @@ class Scenario:
         ways = self._rng.choice(((1,), (-1,), (1, -1)))
         for other in others:
             for way in ways:
-                self._cluster.computers.network.cut(*(self._host(node).address, self._host(other).address)[::way])
+                self._cluster.computers.network.cut(
+                    *(self._host(node).address, self._host(other).address)[::way]
+                )
 
     async def _partition(self) -> None:
         node, *others = self._nodes(self._rng.randint(2, 4))

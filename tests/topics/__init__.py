@@ -1,0 +1,1 @@
+"""Tests of `casty.topics`, and of `casty.remote.topic_links`."""

@@ -1,0 +1,142 @@
+"""Topics between nodes that join, stop, crash, freeze and lose their connections."""
+
+import asyncio
+
+import pytest
+
+from casty import MessageTooLargeError, Presence, SerializationError
+from tests.cluster.harness import pair
+from tests.topics.support import LOST, Headline, gap_counts, headlines, news, publish, rest, spawn_reader
+
+pytestmark = pytest.mark.extended
+
+
+async def start(cluster, count=2):
+    """Start a member that uses no topics, and return the names of `count` other nodes."""
+    await cluster.start(1)
+    nodes = [await cluster.add_node() for _ in range(count)]
+    await asyncio.sleep(2)
+    return nodes
+
+
+async def publish_on(cluster, node, *numbers, body=None):
+    await cluster.run_on(node, lambda system: publish(system, *numbers, body=body))
+
+
+async def test_nodes_without_topics_notice_nothing_and_cause_no_gap(cluster):
+    """[TOPIC-1]: They answer the probe with ACTOR_NOT_FOUND, and get no stream."""
+    user, other = await start(cluster)
+    reader = await cluster.run_on(user, spawn_reader)
+    await publish_on(cluster, user, 1)
+    await cluster.kill(other)
+    await asyncio.sleep(25)
+    await cluster.kill(user)
+    assert reader.seen == headlines(1)
+    assert cluster.systems["n1"].dead_letter_count == 0
+
+
+async def test_graceful_stop_and_restart_lose_nothing_and_cause_no_gap(cluster):
+    here, there = await start(cluster)
+    reader = await cluster.run_on(here, spawn_reader)
+    await publish_on(cluster, there, *range(100))
+    await cluster.stop(there)
+    await asyncio.sleep(25)
+    await cluster.restart(there)
+    await publish_on(cluster, there, 100)
+    await asyncio.sleep(15)
+    assert reader.seen == headlines(*range(101))
+
+
+async def test_name_stays_until_its_last_node_stops_or_crashes(cluster):
+    """[ACTOR-145]"""
+    system = await cluster.start(1)
+    one, two, three = [await cluster.add_node() for _ in range(3)]
+
+    def enter(node, name):
+        return cluster.run_on(node, lambda there: spawn_reader(there, present_as=name))
+
+    async with news(system).subscribe(present_as="me") as events:
+
+        async def shown_after(step):
+            await step
+            return [sorted(each.names) for each in await rest(events) if isinstance(each, Presence)]
+
+        assert await shown_after(asyncio.sleep(0)) == [["me"]]
+        assert await shown_after(enter(one, "ann")) == [["ann", "me"]]
+        assert await shown_after(enter(two, "ann")) == []
+        assert await shown_after(enter(three, "bob")) == [["ann", "bob", "me"]]
+        assert await shown_after(cluster.kill(one)) == []
+        assert await shown_after(cluster.stop(two)) == [["bob", "me"]]
+        assert await shown_after(cluster.kill(three)) == [["me"]]
+
+
+async def test_nodes_that_cannot_connect_get_a_gap_every_10_seconds(cluster):
+    """[TOPIC-2]: The gaps end once the nodes have connected."""
+    here, there = await start(cluster)
+    await cluster.stop(here)
+    cluster.partition({here}, {there})
+    await cluster.restart(here)
+    reader = await cluster.run_on(here, spawn_reader)
+    await publish_on(cluster, there, 1)
+    await asyncio.sleep(23)
+    assert reader.seen == [LOST, LOST]
+    assert gap_counts(cluster.systems[here]) == {"slow": 0, "connection": 2, "unreadable": 0}
+    cluster.heal()
+    await asyncio.sleep(20)
+    reader.seen.clear()
+    await publish_on(cluster, there, 2)
+    await asyncio.sleep(25)
+    assert reader.seen == headlines(2)
+
+
+@pytest.mark.parametrize("was_connected", [True, False])
+@pytest.mark.parametrize("uses_topics_again", [True, False])
+async def test_gap_follows_the_messages_of_an_unreachable_process_that_is_replaced(
+    cluster, was_connected, uses_topics_again
+):
+    """[TOPIC-2]: The new process cannot say what the old one has published."""
+    here, there = await start(cluster)
+    if was_connected:
+        await publish_on(cluster, there, 0)
+    else:
+        await cluster.stop(here)
+        cluster.partition({here}, {there})
+        await cluster.restart(here)
+    reader = await cluster.run_on(here, spawn_reader)
+    cluster.partition({here}, {there})
+    await asyncio.sleep(7 if was_connected else 4)
+    reader.seen.clear()
+    await publish_on(cluster, there, 1)
+    await cluster.kill(there)
+    cluster.heal()
+    await cluster.restart(there)
+    if uses_topics_again:
+        await cluster.run_on(there, lambda system: news(system).present())
+    await asyncio.sleep(25)
+    assert reader.seen == [LOST]
+
+
+async def test_subscribe_does_not_wait_long_for_a_frozen_peer_and_a_gap_follows(cluster):
+    """[TOPIC-2]"""
+    here, there = await start(cluster)
+    await publish_on(cluster, here, 0)
+    await publish_on(cluster, there, 0)
+    cluster.pause(there)
+    async with asyncio.timeout(3.1):
+        reader = await cluster.run_on(here, spawn_reader)
+    cluster.resume(there)
+    await asyncio.sleep(1)
+    await publish_on(cluster, there, 1)
+    await asyncio.sleep(15)
+    assert reader.seen == [LOST, Headline(1)]
+
+
+async def test_message_that_cannot_be_sent_reaches_nobody():
+    async with pair(max_frame_size=1 << 16) as (here, there):
+        async with news(here).subscribe() as near, news(there).subscribe() as far:
+            with pytest.raises(SerializationError):
+                await publish(here, 1, body=lambda: None)
+            with pytest.raises(MessageTooLargeError):
+                await publish(here, 2, body=bytes(1 << 16))
+            await publish(here, 3)
+            assert await rest(near) == await rest(far) == headlines(3)
