@@ -17,6 +17,7 @@ from tests.mutants.table import (
     LOG_COMMANDS,
     LOG_MISTAKES,
     REMOTE_REFS,
+    TOPICS,
     Mutant,
     load,
 )
@@ -41,6 +42,7 @@ MUTANTS: Final = [
         (REMOTE_REFS, 40),
         (LOG_MISTAKES, 100),
         (LOG_COMMANDS, 100),
+        (TOPICS, 40),
     )
     for mutant in load(table)
 ]
