@@ -235,6 +235,45 @@ async def enter(trial: Trial) -> None:
         await trial.cancel(lambda: worker.context.enter(resource()), lambda: not held.locked())
 
 
+@scenario("Topic.publish")
+async def publish(trial: Trial) -> None:
+    async with new_node() as node, DistributedActorSystem("127.0.0.1", 0, SEEDS, member=False) as other:
+        async with node.topic("news", bytes).subscribe() as events:
+            topic = other.topic("news", bytes)
+            await trial.cancel(lambda: topic.publish(bytes(1_200_000)))  # enough to wait for the connection
+            await topic.publish(b"last")
+            trial.took_effect = await anext(events) != b"last"
+            assert not trial.took_effect or await anext(events) == b"last"
+
+
+@scenario("Topic.subscribe", "Topic.subscribe_actor", "Topic.present")
+async def subscribe(trial: Trial) -> None:
+    class Listener(Actor[object]):
+        async def receive(self, msg: object, ctx: Context[object]) -> None:
+            pass
+
+    listener = Listener()
+    async with new_node() as node, DistributedActorSystem("127.0.0.1", 0, SEEDS, member=False) as other:
+        await other.spawn(lambda: listener)
+        remote = node.topic("news", int)
+        topic = other.topic("news", int)
+
+        async def block() -> None:
+            async with topic.subscribe(present_as="ann"):
+                await asyncio.sleep(0.001)
+
+        calls: dict[str, Callable[[], Awaitable[object]]] = {
+            "subscribe": block,
+            "subscribe_actor": lambda: topic.subscribe_actor(listener.context, present_as="ann"),
+            "present": topic.present,
+        }
+        await trial.cancel(calls[trial.method])
+        assert await remote.present() == await topic.present()
+        if trial.method != "present":
+            trial.took_effect = "ann" in await topic.present()
+        await block()
+
+
 @scenario("async with ActorSystem")
 async def local_block(trial: Trial) -> None:
     worker = Worker()

@@ -11,7 +11,17 @@ from typing import Any
 
 import casty
 import casty.types
-from tests.cluster.calls.targets import Command, Counter, Echo, Get, OtherJob, Targets, Unstartable, run_job
+from tests.cluster.calls.targets import (
+    Command,
+    Counter,
+    Echo,
+    Get,
+    OtherJob,
+    Subscriber,
+    Targets,
+    Unstartable,
+    run_job,
+)
 
 NO_ITEM = object()
 """The result of a call whose iterator ends without an item."""
@@ -19,9 +29,10 @@ NO_ITEM = object()
 
 @dataclass(frozen=True)
 class RefTo:
-    """An argument that stands for one of the refs among the targets."""
+    """An argument that stands for a ref, or an instance of another class, among the targets."""
 
     name: str
+    kind: type[Any] = casty.ActorRef
 
 
 @dataclass(frozen=True)
@@ -86,6 +97,7 @@ _REF = [
 _SYSTEM = [
     *properties("node_id", "dead_letter_count", "late_reply_count"),
     *thread_safe(call("distributed", "127.0.0.1", 0)),
+    call("topic", "news", int),
     call("spawn", Echo),
     call("spawn", Echo, name="local"),  # The name is taken.
     call("spawn", Unstartable),
@@ -105,6 +117,8 @@ _CLUSTER_HANDLE = [
 ]
 
 _TIMERS = [call("send_after", 999, 1), call("send_every", 999, 1), call("send_when_idle", 999, 1)]
+
+_SUBSCRIBER = RefTo("a running actor's context", Subscriber)
 
 TABLE: dict[type[Any], list[Row]] = {
     casty.ActorRef: _REF,
@@ -161,6 +175,15 @@ TABLE: dict[type[Any], list[Row]] = {
         call("unwatch", RefTo("a stopped actor")),
         *thread_safe(call("reply", "the answer"), *_TIMERS, *one_off(call("stop"))),
     ],
+    casty.Topic: [
+        *properties("name"),
+        call("publish", 1),
+        call("subscribe"),
+        call("subscribe", present_as="ann"),
+        call("subscribe_actor", _SUBSCRIBER),
+        call("unsubscribe_actor", _SUBSCRIBER),
+        call("present"),
+    ],
     casty.Timer: [*properties("is_done"), *thread_safe(call("cancel"))],
     casty.ReplicatedContext: [
         *properties("key", "time", "is_new", "self_ref"),
@@ -205,9 +228,9 @@ class Call:
 def calls_on(targets: Targets) -> Iterator[Call]:
     """Yield every row of the table for every target of the row's class."""
     for kind, named in targets.items():
-        for row in TABLE[kind]:
+        for row in () if kind is Subscriber else TABLE[kind]:
             arguments = tuple(
-                targets[casty.ActorRef][argument.name] if isinstance(argument, RefTo) else argument
+                targets[argument.kind][argument.name] if isinstance(argument, RefTo) else argument
                 for argument in row.arguments or ()
             )
             for name, target in named.items():

@@ -22,6 +22,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     ReplicatedRef,
+    Topic,
 )
 
 type Targets = dict[type[Any], dict[str, Any]]
@@ -69,6 +70,10 @@ class Echo(Actor[object]):
         ctx.reply(ctx if msg == "context" else msg)
 
 
+class Subscriber:
+    """Stands among the targets for the contexts that are only arguments of a topic's calls."""
+
+
 class Bounded(Echo):
     mailbox = Mailbox(10)
 
@@ -110,7 +115,13 @@ async def local_targets(system: ActorSystem) -> Targets:
     await system.stop(refs["a stopped actor"])
     await system.stop(refs["a stopped bounded actor"])
     kind = DistributedActorSystem if isinstance(system, DistributedActorSystem) else ActorSystem
-    return {kind: {"the system": system}, ActorRef: refs, Context: {"a stopped actor's context": context}}
+    return {
+        kind: {"the system": system},
+        ActorRef: refs,
+        Context: {"a stopped actor's context": context},
+        Topic: {"a topic": system.topic("news", int)},
+        Subscriber: {"a running actor's context": await (await system.spawn(Echo)).ask("context")},
+    }
 
 
 async def full_mailboxes(system: ActorSystem) -> Targets:

@@ -33,6 +33,7 @@ from tests.cluster.calls.targets import (
     Counter,
     Echo,
     Get,
+    Subscriber,
     Targets,
     client_targets,
     declare,
@@ -223,7 +224,7 @@ async def test_every_call_from_another_thread_works_or_is_refused(monkeypatch: p
     problems: list[str] = []
     async with running_program() as program:
         groups = [program.targets, *program.other_systems]
-        assert set(merged(*groups)) == set(TABLE)
+        assert set(merged(*groups)) == {*TABLE, Subscriber}
         dead_letters = program.member.dead_letter_count
         for call in chain.from_iterable(map(calls_on, groups)):
             if is_exempt(call):
