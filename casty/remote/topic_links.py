@@ -119,7 +119,7 @@ class LinkedHub(hub.Hub, MeshObserver):
 
     def _tick(self) -> None:
         self._settle_joins()
-        now = self._node.loop.time()
+        now = self.registry.loop.time()
         self._silent &= {node_id for node_id, _ in self._mesh.address_book.known()}
         self._missing_since = {each: self._missing_since.get(each, now) for each in self._missing()}
         for each, since in self._missing_since.items():
@@ -188,8 +188,8 @@ class LinkedHub(hub.Hub, MeshObserver):
     def confirm(self, topic: str) -> asyncio.Future[None]:
         self._sync += 1
         self._send_to_all("sync", self._sync)
-        announced: asyncio.Future[None] = self._node.loop.create_future()
-        self._joins.append((self._sync, topic, self._node.loop.time() + REACH_SECONDS, announced))
+        announced: asyncio.Future[None] = self.registry.loop.create_future()
+        self._joins.append((self._sync, topic, self.registry.loop.time() + REACH_SECONDS, announced))
         self._settle_joins()
         return announced
 
@@ -200,7 +200,7 @@ class LinkedHub(hub.Hub, MeshObserver):
             behind = [
                 it for it in self._links.values() if (it.outgoing or it.confirmed) and it.confirmed < number
             ]
-            if self._node.loop.time() < deadline and not all(link.late for link in behind):
+            if self.registry.loop.time() < deadline and not all(link.late for link in behind):
                 return
             for link in behind:
                 link.late[topic] = number

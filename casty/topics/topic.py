@@ -2,9 +2,9 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, overload
+from typing import Any, Protocol, overload
 
-from casty.actor import Context
+from casty.actor import ActorRef, Context, System
 from casty.base.arguments import checked_count, checked_text, shown_value
 from casty.runtime.cell import Cell
 from casty.runtime.mailbox import BoundedMailbox
@@ -13,6 +13,15 @@ from casty.runtime.registry import NAME_BYTES_MAX
 from casty.topics.events import Gap, Presence
 from casty.topics.hub import Hub
 from casty.topics.subscribers import Inbox, Stream, Subscription
+
+
+class ContextAccepting[M](Protocol):
+    """The `Context` of an actor that accepts M, and perhaps more. With `Context[M]`, mypy allows only M."""
+
+    @property
+    def self_ref(self) -> ActorRef[M]: ...
+    @property
+    def system(self) -> System: ...
 
 
 class Topic[M]:
@@ -66,14 +75,12 @@ class Topic[M]:
             self._hub.remove(stream)
 
     @overload
-    async def subscribe_actor(self, ctx: Context[M | Gap], *, backlog: int = ...) -> None: ...
+    async def subscribe_actor(self, ctx: ContextAccepting[M | Gap], *, backlog: int = ...) -> None: ...
     @overload
     async def subscribe_actor(
-        self, ctx: Context[M | Gap | Presence], *, present_as: str, backlog: int = ...
+        self, ctx: ContextAccepting[M | Gap | Presence], *, present_as: str, backlog: int = ...
     ) -> None: ...
-    async def subscribe_actor(
-        self, ctx: Context[Any], *, present_as: str | None = None, backlog: int = 10_000
-    ) -> None:
+    async def subscribe_actor(self, ctx: Any, *, present_as: str | None = None, backlog: int = 10_000) -> None:
         """Like `subscribe`, but deliver to an actor's mailbox until the actor stops, restarts or unsubscribes.
 
         Args:
@@ -84,6 +91,7 @@ class Topic[M]:
         Raises:
             TypeError: The actor does not accept the topic's messages, `Gap`, or the `Presence` it asks for.
             ValueError: The actor's mailbox drops or refuses messages when it is full.
+            ActorStoppedError: The actor has stopped.
         """
         cell = self._cell_of(ctx)
         if isinstance(mailbox := cell.new_mailbox(), BoundedMailbox) and mailbox.when_full != "wait":

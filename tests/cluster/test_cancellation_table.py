@@ -237,13 +237,16 @@ async def enter(trial: Trial) -> None:
 
 @scenario("Topic.publish")
 async def publish(trial: Trial) -> None:
-    async with new_node() as node, DistributedActorSystem("127.0.0.1", 0, SEEDS, member=False) as other:
-        async with node.topic("news", bytes).subscribe() as events:
-            topic = other.topic("news", bytes)
-            await trial.cancel(lambda: topic.publish(bytes(1_200_000)))  # enough to wait for the connection
-            await topic.publish(b"last")
-            trial.took_effect = await anext(events) != b"last"
-            assert not trial.took_effect or await anext(events) == b"last"
+    async with (
+        new_node() as node,
+        DistributedActorSystem("127.0.0.1", 0, SEEDS, member=False) as other,
+        node.topic("news", bytes).subscribe() as events,
+    ):
+        topic = other.topic("news", bytes)
+        await trial.cancel(lambda: topic.publish(bytes(1_200_000)))  # enough to wait for the connection
+        await topic.publish(b"last")
+        trial.took_effect = await anext(events) != b"last"
+        assert not trial.took_effect or await anext(events) == b"last"
 
 
 @scenario("Topic.subscribe", "Topic.subscribe_actor", "Topic.present")

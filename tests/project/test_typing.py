@@ -36,7 +36,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     found, *_, total = _check(*mypy, str(PROGRAMS), *map(str, tmp_path.glob("*.py"))).splitlines()
     assert found.startswith(f"{readme}:")
     assert '"send"' in found and '"int"' in found
-    assert total == "Found 1 error in 1 file (checked 9 source files)"
+    assert total == "Found 1 error in 1 file (checked 10 source files)"
 
 
 @pytest.mark.slow

@@ -86,10 +86,13 @@ async def test_light_client_cannot_take_part_with_a_limited_certificate_or_anoth
     """[TOPIC-3]"""
     ca = authority(tmp_path)
     tls = ca.issue("peer", role="client", only=only).client_context()
-    async with member(ca) as n1, n1.topic("news", int).subscribe() as events:
-        async with peer_of(n1, tls=tls, light=True) as peer:
-            say(peer, ["open"], ["join", "news", "peer"], number(1))
-            assert (await peer.ask("$topics", ["probe"]))["code"] == code
-            assert await news(n1).present() == frozenset()
-            await n1.topic("news", int).publish(2)
-            assert await next_message(events) == 2
+    async with (
+        member(ca) as n1,
+        n1.topic("news", int).subscribe() as events,
+        peer_of(n1, tls=tls, light=True) as peer,
+    ):
+        say(peer, ["open"], ["join", "news", "peer"], number(1))
+        assert (await peer.ask("$topics", ["probe"]))["code"] == code
+        assert await news(n1).present() == frozenset()
+        await n1.topic("news", int).publish(2)
+        assert await next_message(events) == 2

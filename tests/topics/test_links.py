@@ -35,6 +35,19 @@ async def test_nodes_without_topics_notice_nothing_and_cause_no_gap(cluster):
     assert cluster.systems["n1"].dead_letter_count == 0
 
 
+async def test_actor_can_subscribe_and_publish_before_its_node_starts(cluster):
+    readers = []
+
+    async def set_up(system):
+        readers.append(await spawn_reader(system))
+        await publish(system, 1)
+
+    system = await cluster.start(1, set_up)
+    await publish(system, 2)
+    await asyncio.sleep(15)
+    assert readers[0].seen == headlines(1, 2)
+
+
 async def test_graceful_stop_and_restart_lose_nothing_and_cause_no_gap(cluster):
     here, there = await start(cluster)
     reader = await cluster.run_on(here, spawn_reader)
@@ -132,11 +145,14 @@ async def test_subscribe_does_not_wait_long_for_a_frozen_peer_and_a_gap_follows(
 
 
 async def test_message_that_cannot_be_sent_reaches_nobody():
-    async with pair(max_frame_size=1 << 16) as (here, there):
-        async with news(here).subscribe() as near, news(there).subscribe() as far:
-            with pytest.raises(SerializationError):
-                await publish(here, 1, body=lambda: None)
-            with pytest.raises(MessageTooLargeError):
-                await publish(here, 2, body=bytes(1 << 16))
-            await publish(here, 3)
-            assert await rest(near) == await rest(far) == headlines(3)
+    async with (
+        pair(max_frame_size=1 << 16) as (here, there),
+        news(here).subscribe() as near,
+        news(there).subscribe() as far,
+    ):
+        with pytest.raises(SerializationError):
+            await publish(here, 1, body=lambda: None)
+        with pytest.raises(MessageTooLargeError):
+            await publish(here, 2, body=bytes(1 << 16))
+        await publish(here, 3)
+        assert await rest(near) == await rest(far) == headlines(3)

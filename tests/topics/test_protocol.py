@@ -1,7 +1,7 @@
 """A node's `$topics` against a scripted peer, which is slow, wrong or malformed at exact moments."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import msgpack
 import pytest
@@ -35,7 +35,7 @@ async def hear(peer, op):
 
 async def idle(peer, seconds):
     """Answer pings, and nothing else."""
-    with pytest.raises(TimeoutError):
+    with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while True:
                 await peer.next()
@@ -152,15 +152,17 @@ async def test_peer_that_reads_nothing_is_skipped_and_then_told_what_it_has_miss
 
 async def test_gaps_repeat_while_a_peer_does_not_answer_the_stream_on_a_new_connection():
     """[TOPIC-2]: The peer's own stream goes on, but it has forgotten this node's subscriptions."""
-    async with dialling() as (system, dialed, listener):
-        async with peer_of(system, boot_id=listener.boot_id, address=listener.address) as peer:
-            subscribing = asyncio.create_task((subscription := numbers(system).subscribe()).__aenter__())
-            await dialed.next_of(p.ASK_REQ)
-            say(peer, ["open"], ["sync", 1])
-            for _ in range(2):
-                say(peer, ["live", *await hear(dialed, "sync"), []])
-            events = await subscribing
-            dialed.close()
-            await asyncio.gather(idle(peer, 13), idle(await listener.greeted(), 13))
-            assert await rest(events) == [LOST]
-            await subscription.__aexit__(None, None, None)
+    async with (
+        dialling() as (system, dialed, listener),
+        peer_of(system, boot_id=listener.boot_id, address=listener.address) as peer,
+    ):
+        subscribing = asyncio.create_task((subscription := numbers(system).subscribe()).__aenter__())
+        await dialed.next_of(p.ASK_REQ)
+        say(peer, ["open"], ["sync", 1])
+        for _ in range(2):
+            say(peer, ["live", *await hear(dialed, "sync"), []])
+        events = await subscribing
+        dialed.close()
+        await asyncio.gather(idle(peer, 13), idle(await listener.greeted(), 13))
+        assert await rest(events) == [LOST]
+        await subscription.__aexit__(None, None, None)

@@ -27,7 +27,12 @@ CALL_SECONDS = 0.0001
 MAY_SUCCEED_AT_ONCE = {"lookup", "stop", "shutdown", "close", "wait_ready", "enter", "events"}
 """The methods that need not yield if they succeed. The caller has its result, so no loop repeats them."""
 
-MISTAKES = {"__aenter__": SystemStoppedError, "serve_http": SystemStoppedError, "enter": ActorStoppedError}
+MISTAKES = {
+    "__aenter__": SystemStoppedError,
+    "serve_http": SystemStoppedError,
+    "enter": ActorStoppedError,
+    "subscribe_actor": ActorStoppedError,
+}
 """The methods that set up a system or an actor, with the error for doing so after it has stopped for good."""
 
 QUICK: list[Situation] = [
