@@ -298,12 +298,10 @@ class LinkedHub(hub.Hub, MeshObserver):
                 late = [topic for topic, needed in link.late.items() if needed <= number]
                 topics = self.audiences if missed is None else dict.fromkeys([*late, *map(str, missed)])
                 self.report_gap(topics, "connection")
-                for topic in late:
-                    del link.late[topic]
+                link.late = {topic: needed for topic, needed in link.late.items() if needed > number}
                 self._settle_joins()
             case ["close"]:
                 self._end_incoming(link, is_complete=link.outgoing is not None)
-                link.outgoing = None
                 self._silent.add(connection.node_id)
                 del self._links[connection.node_id]
                 self._settle_joins()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Final, Literal
 
+from casty.base.futures import raise_after_yield
 from casty.errors import OverloadedError, SystemStoppedError
 from casty.runtime.cell import Cell
 from casty.runtime.registry import Registry
@@ -54,8 +55,7 @@ class Hub:
         """Wait until the hub can be used. Raise SystemStoppedError after the shutdown."""
         self.registry.bind()
         if self.is_closed:
-            await asyncio.sleep(0)
-            raise SystemStoppedError("the actor system has been shut down, and its topics with it")
+            await raise_after_yield(SystemStoppedError("the actor system has been shut down, with its topics"))
 
     def announce(self, op: Literal["join", "leave"], topic: str, name: str) -> None:
         """Tell the other nodes of a change in this one's subscriptions."""
@@ -126,11 +126,9 @@ class Hub:
         topic = subscriber.topic
         audience = self.audiences.get(topic) or Audience()
         if subscriber.name not in audience.names and self._name_count >= NAMES_MAX:
-            await asyncio.sleep(0)
-            raise OverloadedError(
-                f"cannot subscribe to {topic!r}: this system already has {NAMES_MAX:,} pairs of a topic and a "
-                "name; end some subscriptions, or spread them over more nodes"
-            )
+            problem = f"cannot subscribe to {topic!r}: this system already has {NAMES_MAX:,} pairs of a topic"
+            advice = "end some subscriptions, or spread them over more nodes"
+            await raise_after_yield(OverloadedError(f"{problem} and a name; {advice}"))
         is_first = not audience.names
         self.audiences[topic] = audience
         self._count(audience, subscriber, +1)
