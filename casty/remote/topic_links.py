@@ -123,7 +123,7 @@ class LinkedHub(hub.Hub, MeshObserver):
         self._silent &= {node_id for node_id, _ in self._mesh.address_book.known()}
         self._missing_since = {each: self._missing_since.get(each, now) for each in self._missing()}
         for each, since in self._missing_since.items():
-            if now - since >= REACH_SECONDS and each not in self._links:
+            if now - since >= GAP_SECONDS and each not in self._links:
                 self._lost.setdefault(each, None)
         # A lost node that is forgotten, or is back without topics, sends no `live` for its last messages.
         gone = self._lost.keys() - self._missing_since.keys()

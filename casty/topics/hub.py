@@ -114,11 +114,10 @@ class Hub:
             self._wake_some()
 
     def _wake_some(self) -> None:
-        to_wake = self._to_wake
-        for _ in range(min(len(to_wake), _WAKE_MAX)):
-            if not (reader := to_wake.popleft()).done():
+        for _ in range(min(len(self._to_wake), _WAKE_MAX)):
+            if not (reader := self._to_wake.popleft()).done():
                 reader.set_result(None)
-        if to_wake:
+        if self._to_wake:
             self.registry.loop.call_soon(self._wake_some)
 
     async def add(self, subscriber: Subscriber) -> None:

@@ -114,7 +114,11 @@ class Topic[M]:
             hub.remove(inbox)
 
     def unsubscribe_actor(self, ctx: Context[Any]) -> None:
-        """End an actor's subscription, if it has one. The events that are in its mailbox stay there."""
+        """End an actor's subscription, if it has one. The events that are in its mailbox stay there.
+
+        Args:
+            ctx: The actor's context.
+        """
         if inbox := self._hub.inboxes.get(self._cell_of(ctx), {}).pop(self.name, None):
             self._hub.remove(inbox)
 

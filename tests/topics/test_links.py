@@ -60,6 +60,17 @@ async def test_graceful_stop_and_restart_lose_nothing_and_cause_no_gap(cluster):
     assert reader.seen == headlines(*range(101))
 
 
+async def test_member_that_returns_soon_causes_no_gap_on_a_node_that_started_meanwhile(cluster):
+    await cluster.start(3)
+    await cluster.stop("n3")
+    reader = await cluster.run_on(await cluster.add_node(), spawn_reader)
+    await asyncio.sleep(5)
+    await cluster.restart("n3")
+    await publish_on(cluster, "n3", 1)
+    await asyncio.sleep(15)
+    assert reader.seen == headlines(1)
+
+
 async def test_name_stays_until_its_last_node_stops_or_crashes(cluster):
     """[ACTOR-145]"""
     system = await cluster.start(1)
@@ -117,7 +128,7 @@ async def test_gap_follows_the_messages_of_an_unreachable_process_that_is_replac
         await cluster.restart(here)
     reader = await cluster.run_on(here, spawn_reader)
     cluster.partition({here}, {there})
-    await asyncio.sleep(7 if was_connected else 4)
+    await asyncio.sleep(7 if was_connected else 13)
     reader.seen.clear()
     await publish_on(cluster, there, 1)
     await cluster.kill(there)

@@ -10,7 +10,7 @@ from typing import Final
 from unittest.mock import patch
 
 from casty import CastyError, DistributedActorSystem, SystemStoppedError
-from casty.network import excess, send_queue
+from casty.network import connection, excess
 from casty.network.mesh import PEER_LIST_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.sim.process import Host
@@ -30,7 +30,7 @@ RUN_SECONDS_MAX: Final = 600
 def run_seed(seed: int) -> list[str]:
     """Run one seed in virtual time, and describe each violation."""
     # With these limits, a few messages stop a node from reading, and make the publishers wait for it.
-    with patch.object(excess, "PEER_BYTES_MAX", 1000), patch.object(send_queue, "HIGH_WATER", 16 << 10):
+    with patch.object(excess, "PEER_BYTES_MAX", 1000), patch.object(connection, "HIGH_WATER", 16 << 10):
         return run(lambda: Scenario(Random(seed)).run(), seed=seed, timeout=RUN_SECONDS_MAX)
 
 
@@ -240,8 +240,8 @@ class Scenario:
     async def _stop_reading(self) -> None:
         """A node stays connected to a peer, but reads nothing from it."""
         node, peer = self._nodes(2)
-        seconds = self._seconds()
-        ballast = bytes(self._rng.choice((1000, 300_000)))
+        seconds = self._rng.choice((4.0, 14.0, 14.0))  # a publisher gives up on the peer after 10 s
+        ballast = bytes(self._rng.choice((1000, 300_000, 300_000)))
 
         async def clog(system: DistributedActorSystem) -> None:
             with suppress(CastyError):
