@@ -245,7 +245,7 @@ class Scenario:
 
         async def clog(system: DistributedActorSystem) -> None:
             with suppress(CastyError):
-                for message in (seconds, None, bytes(1000), ballast):
+                for message in (seconds, None, bytes(1000), None, ballast):
                     await system.ref("plug", Plug, node=node).send(message)
 
         with self._change(), self._fault(f"{node} does not read {peer}", {node, peer}):
