@@ -1,18 +1,12 @@
-"""`Topic`, the public class."""
+"""`Topic`, the public interface."""
 
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, overload
 
 from casty.actor import ActorRef, Context, System
-from casty.base.arguments import checked_count, checked_text, shown_value
-from casty.runtime.cell import Cell
-from casty.runtime.mailbox import BoundedMailbox
-from casty.runtime.message_types import classes_of
-from casty.runtime.registry import NAME_BYTES_MAX
 from casty.topics.events import Gap, Presence
-from casty.topics.hub import Hub
-from casty.topics.subscribers import Inbox, Stream, Subscription
 
 
 class ContextAccepting[M](Protocol):
@@ -24,17 +18,13 @@ class ContextAccepting[M](Protocol):
     def system(self) -> System: ...
 
 
-class Topic[M]:
+class Topic[M](ABC):
     """A named channel for messages of the type M. Get one from `system.topic`; it needs no cleanup."""
 
-    def __init__(self, hub: Hub, name: str, kind: object) -> None:
-        self.name = _checked_name("a topic's name", name)
-        """The topic's name, which is the same on all nodes."""
-        self._hub = hub
-        self._accepted = classes_of(kind, Topic) or (object,)
-        if self._accepted == (object,) and kind is not object and kind is not Any:
-            raise TypeError(f"a topic's kind must be a class, a union or an alias, not {shown_value(kind)}")
+    name: str
+    """The topic's name, which is the same on all nodes."""
 
+    @abstractmethod
     async def publish(self, msg: M) -> None:
         """Send a message to the current subscribers. This may wait for a node, but never for a subscriber.
 
@@ -46,9 +36,6 @@ class Topic[M]:
             SerializationError: This is a node, and the message cannot be encoded. Nobody gets it.
             SystemStoppedError: The system has shut down.
         """
-        if not isinstance(msg, self._accepted):
-            raise TypeError(f"the topic {self.name!r} does not carry {type(msg).__qualname__}")
-        await self._hub.publish(self.name, msg)
 
     @overload
     def subscribe(self, *, backlog: int = ...) -> AbstractAsyncContextManager[AsyncIterator[M | Gap]]: ...
@@ -56,23 +43,17 @@ class Topic[M]:
     def subscribe(
         self, *, present_as: str, backlog: int = ...
     ) -> AbstractAsyncContextManager[AsyncIterator[M | Gap | Presence]]: ...
-    @asynccontextmanager
-    async def subscribe(self, *, present_as: str | None = None, backlog: int = 10_000) -> AsyncGenerator[Any]:
+    @abstractmethod
+    def subscribe(self, *, present_as: str | None = None, backlog: int = 10_000) -> Any:
         """Receive the topic's messages during an `async with` block. Each later one arrives, or a `Gap` does.
 
         Args:
             present_as: Be present under this name, and receive a `Presence` first and after each change.
             backlog: With this many unread events, or 64 MiB, miss new ones until all are read.
 
-        Yields:
-            An iterator of the events, which ends at the system's shutdown.
+        Returns:
+            A context manager for an iterator of the events, which ends at the system's shutdown.
         """
-        stream = Stream(self._subscription(present_as, backlog), self._hub.catch_up)
-        await self._hub.add(stream)
-        try:
-            yield stream
-        finally:
-            self._hub.remove(stream)
 
     @overload
     async def subscribe_actor(self, ctx: ContextAccepting[M | Gap], *, backlog: int = ...) -> None: ...
@@ -80,6 +61,7 @@ class Topic[M]:
     async def subscribe_actor(
         self, ctx: ContextAccepting[M | Gap | Presence], *, present_as: str, backlog: int = ...
     ) -> None: ...
+    @abstractmethod
     async def subscribe_actor(self, ctx: Any, *, present_as: str | None = None, backlog: int = 10_000) -> None:
         """Like `subscribe`, but deliver to an actor's mailbox until the actor stops, restarts or unsubscribes.
 
@@ -93,65 +75,15 @@ class Topic[M]:
             ValueError: The actor's mailbox drops or refuses messages when it is full.
             ActorStoppedError: The actor has stopped.
         """
-        cell = self._cell_of(ctx)
-        if isinstance(mailbox := cell.new_mailbox(), BoundedMailbox) and mailbox.when_full != "wait":
-            raise ValueError(f"a mailbox with {mailbox.when_full!r} would lose events silently; use 'wait'")
-        for kind in (*self._accepted, Gap, *([] if present_as is None else [Presence])):
-            if cell.accepted is not None and not issubclass(kind, cell.accepted):
-                raise TypeError(f"add {kind.__name__} to the message type of {cell.kind.__qualname__}")
-        hub = self._hub
-        inbox = Inbox(self._subscription(present_as, backlog), hub.catch_up, cell)
-        if cell not in hub.inboxes:
-            await ctx.enter(_inboxes_of(hub, cell))
-        inboxes = hub.inboxes[cell]
-        await hub.add(inbox)
-        if hub.inboxes.get(cell) is inboxes:
-            if (replaced := inboxes.get(self.name)) and replaced.is_behind:
-                hub.catch_up(replaced)
-            self.unsubscribe_actor(ctx)
-            inboxes[self.name] = inbox
-        else:  # the caller is a task that has outlived its actor
-            hub.remove(inbox)
 
+    @abstractmethod
     def unsubscribe_actor(self, ctx: Context[Any]) -> None:
         """End an actor's subscription, if it has one. The events that are in its mailbox stay there.
 
         Args:
             ctx: The actor's context.
         """
-        if inbox := self._hub.inboxes.get(self._cell_of(ctx), {}).pop(self.name, None):
-            self._hub.remove(inbox)
 
+    @abstractmethod
     async def present(self) -> frozenset[str]:
         """Return the names of those who are present, as far as this node has heard."""
-        await self._hub.ready()
-        await self._hub.registry.checkpoint()
-        return self._hub.present(self.name)
-
-    def _subscription(self, name: str | None, backlog: int) -> Subscription:
-        name = "" if name is None else _checked_name("present_as", name)
-        return Subscription(self.name, self._accepted, name, checked_count("backlog", backlog, least=1))
-
-    def _cell_of(self, ctx: Any) -> Cell:
-        cell = getattr(ctx, "_cell", None)
-        if not isinstance(cell, Cell) or cell.host is not self._hub.registry:
-            raise TypeError(f"expected the context of an actor in the topic's system, not {shown_value(ctx)}")
-        cell.host.check_loop()
-        return cell
-
-
-@asynccontextmanager
-async def _inboxes_of(hub: Hub, cell: Cell) -> AsyncGenerator[None]:
-    inboxes = hub.inboxes[cell] = {}
-    try:
-        yield
-    finally:
-        del hub.inboxes[cell]
-        for inbox in inboxes.values():
-            hub.remove(inbox)
-
-
-def _checked_name(what: str, name: str) -> str:
-    if not 1 <= len(checked_text(what, name).encode()) <= NAME_BYTES_MAX:
-        raise ValueError(f"{what} must have 1 to {NAME_BYTES_MAX} bytes, unlike {name[:40]!r}")
-    return name
