@@ -11,7 +11,6 @@ from typing import Final, cast
 
 from casty.base.text import escape_name, printable, truncate_utf8
 from casty.cluster.busy_actors import RANKED_MAX, TEXT_BYTES_MAX
-from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.monitor import MONITOR_SERVICE
 from casty.cluster.parts import Parts
 from casty.errors import ApplicationError, CastyError, NotPermittedError
@@ -20,6 +19,7 @@ from casty.monitoring.json_output import BusyOutput, ListedBusyActor
 from casty.monitoring.tables import BUSY_NUMBERS
 from casty.monitoring.traffic import ANSWER_SECONDS, NUMBER_MAX, member_ids
 from casty.network.roles import ANY_ROLE, MEMBER, fields_of
+from casty.node.address import CLI_ADDRESS
 from casty.raft.types import NodeId
 
 NO_ANSWER: Final = "does not answer"

@@ -12,6 +12,9 @@ from casty.base.arguments import checked_text, shown_value
 HOST_BYTES_MAX = 253
 """The longest name that DNS allows."""
 
+CLI_ADDRESS: Final = "127.0.0.1:1"
+"""The placeholder address that every CLI command advertises, so that nodes do not redial each finished one."""
+
 _PORT: Final = re.compile("[0-9]{1,5}")
 
 

@@ -29,6 +29,7 @@ from casty.errors import (
 from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
 from casty.network.roles import ANY_ROLE, TOPICS
+from casty.node.address import CLI_ADDRESS
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.reaching import REACH_SECONDS
@@ -38,12 +39,16 @@ from casty.serialization.expansion import plain_form
 from casty.serialization.packing import pack
 from casty.topics import hub
 from casty.wire.frames import encode_frame
+from casty.wire.messages import Peers
 
 PUBLISHED_MAX: Final = 100
 """A node that has published on this many topics reports a gap on all of a peer's, instead of naming them."""
 
 GAP_SECONDS: Final = 10.0
 """How often the subscribers get a gap while some node may be publishing messages that cannot reach them."""
+
+PAIR_BYTES: Final = 300
+"""The memory for a peer's subscription, without its topic and name. A client's quota is charged for it."""
 
 
 @dataclass(slots=True)
@@ -53,6 +58,7 @@ class _Link:
     topics: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     """The peer's subscriptions, as the names under each topic."""
     name_count: int = 0
+    charged_bytes: int = 0
     synced: int = 0
     """The number in the peer's latest `sync`."""
     is_live: bool = False
@@ -77,8 +83,8 @@ class LinkedHub(hub.Hub, MeshObserver):
         self._sync = 1
         self._joins = deque[tuple[int, str, float, asyncio.Future[None]]]()
         """The number of the `sync`, the topic, the deadline and the future of each call of `confirm`."""
-        self._silent: set[NodeId] = set()
-        """The nodes that publish nothing, because they use no topics or have stopped gracefully."""
+        self._silent: dict[NodeId, Connection | bytes | None] = {}
+        """The nodes that publish nothing: the connection that refused a probe, or the boot id that stopped."""
         self._missing_since: dict[NodeId, float] = {}
         self._lost: dict[NodeId, bytes | None] = {}
         """The nodes that were out of reach, each with the boot id of its last stream, until their `live`."""
@@ -112,16 +118,18 @@ class LinkedHub(hub.Hub, MeshObserver):
 
     def _missing(self) -> list[NodeId]:
         """Return the known nodes that may publish messages without sending them here."""
-        complete = self._silent | {
-            node_id for node_id, link in self._links.items() if link.confirmed and not link.late
-        }
-        return [each for each, _ in self._mesh.address_book.known() if each not in complete]
+        complete = {*self._silent, *(each for each, it in self._links.items() if it.confirmed and not it.late)}
+        known = self._mesh.address_book.known()
+        return [each for each, address in known if each not in complete and str(address) != CLI_ADDRESS]
 
     def _tick(self) -> None:
         self._settle_joins()
         now = self.registry.loop.time()
-        self._silent &= {node_id for node_id, _ in self._mesh.address_book.known()}
-        self._missing_since = {each: self._missing_since.get(each, now) for each in self._missing()}
+        self._silent = {it: why for it, why in self._silent.items() if self._mesh.address_book.address_of(it)}
+        for link in self._links.values():
+            link.late = {topic: number for topic, number in link.late.items() if topic in self.audiences}
+        missing = self._missing() if self._starting or self.audiences else []  # or no peer has been probed
+        self._missing_since = {each: self._missing_since.get(each, now) for each in missing}
         for each, since in self._missing_since.items():
             if now - since >= GAP_SECONDS and each not in self._links:
                 self._lost.setdefault(each, None)
@@ -136,7 +144,8 @@ class LinkedHub(hub.Hub, MeshObserver):
 
     @override
     def route_opened(self, connection: Connection, lane: str) -> None:
-        if lane == "actor" and not self.is_closed:
+        is_command = connection.hello is not None and connection.hello.address == CLI_ADDRESS
+        if lane == "actor" and not is_command and not self.is_closed:
             self._node.create_task(self._probe(connection))
 
     async def _probe(self, connection: Connection) -> None:
@@ -145,17 +154,20 @@ class LinkedHub(hub.Hub, MeshObserver):
             try:
                 await self._remote.ask_remote(connection.node_id, ANY_ROLE, TOPICS, ["probe"], None)
             except ActorNotFoundError, NotPermittedError:  # the peer probes this node once it uses topics
-                if self._links.get(connection.node_id, _Link()).outgoing is not connection:
-                    self._silent.add(connection.node_id)
+                has_begun = self._links.get(connection.node_id, _Link()).outgoing is connection
+                has_stopped = self._silent.get(connection.node_id, connection) == connection.boot_id
+                if connection.is_open and not has_begun and not has_stopped:
+                    self._silent[connection.node_id] = connection
             else:
                 if connection.node_id not in self._silent:
                     self._open(connection)
 
     def _open(self, heard_on: Connection) -> None:
         """Begin this node's stream to a peer that has shown that it takes part."""
-        self._silent.discard(heard_on.node_id)
+        self._silent.pop(heard_on.node_id, None)
         route = self._remote.connection_to(heard_on.node_id, ANY_ROLE)
         if route is None or route.boot_id != heard_on.boot_id or self.is_closed:
+            self._lost.setdefault(heard_on.node_id, heard_on.boot_id)
             return
         link = self._links.setdefault(route.node_id, _Link())
         if link.outgoing is not route:
@@ -275,19 +287,18 @@ class LinkedHub(hub.Hub, MeshObserver):
                     self._receive(connection, topic, data)
             case ["join", str(topic), str(name)] if name not in link.topics.get(topic, ()):
                 size = max(len(topic.encode()), len(name.encode()))
-                if link.name_count >= hub.NAMES_MAX or size > NAME_BYTES_MAX:
+                has_room = not connection.is_limited or connection.quota.observers.has_room(PAIR_BYTES)
+                if link.name_count >= hub.NAMES_MAX or size > NAME_BYTES_MAX or not has_room:
                     self._drop(f"node {connection.node_id} has too many subscriptions, or too long a name")
                     connection.close()
                     return
                 link.topics.setdefault(topic, set()).add(name)
-                link.name_count += 1
-                self.presence_changed(topic, [name])
+                self._count_remote(link, connection, topic, name, +1)
             case ["leave", str(topic), str(name)] if name in link.topics.get(topic, ()):
                 link.topics[topic].remove(name)
-                link.name_count -= 1
                 if not link.topics[topic]:
                     del link.topics[topic]
-                self.presence_changed(topic, [name])
+                self._count_remote(link, connection, topic, name, -1)
             case ["sync", int(number)]:
                 link.synced = number
                 self._go_live(link)
@@ -302,11 +313,18 @@ class LinkedHub(hub.Hub, MeshObserver):
                 self._settle_joins()
             case ["close"]:
                 self._end_incoming(link, is_complete=link.outgoing is not None)
-                self._silent.add(connection.node_id)
+                self._silent[connection.node_id] = connection.boot_id
                 del self._links[connection.node_id]
                 self._settle_joins()
             case _:
                 pass  # a later release may add operations
+
+    def _count_remote(self, link: _Link, connection: Connection, topic: str, name: str, change: int) -> None:
+        size = change * (PAIR_BYTES + len(topic.encode()) + len(name.encode()))
+        connection.quota.observers.add(size)
+        link.charged_bytes += size
+        link.name_count += change
+        self.presence_changed(topic, [name])
 
     def _receive(self, connection: Connection, topic: str, data: bytes) -> None:
         admission = self._mesh.admission
@@ -326,7 +344,15 @@ class LinkedHub(hub.Hub, MeshObserver):
         self.registry.dead_letters.add(DeadLetter(None, TOPICS, self._node.known_as, reason))
 
     @override
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        if message.stopped and connection.node_id not in self._links and connection.node_id not in self._lost:
+            self._silent[connection.node_id] = connection.boot_id
+
+    @override
     def connection_ended(self, connection: Connection) -> None:
+        if self._silent.get(connection.node_id) is connection:  # the peer may now begin to publish unheard
+            del self._silent[connection.node_id]
+            self._lost.setdefault(connection.node_id, connection.boot_id)
         if link := self._links.get(connection.node_id):
             if link.outgoing is connection:
                 link.outgoing, link.is_live = None, False
@@ -341,13 +367,14 @@ class LinkedHub(hub.Hub, MeshObserver):
 
     def _end_incoming(self, link: _Link, *, is_complete: bool) -> None:
         if link.incoming is not None:
+            link.incoming.quota.observers.add(-link.charged_bytes)
             self.report_gap(link.late if is_complete else self.audiences, "connection")
             if not is_complete:
                 self._lost.setdefault(link.incoming.node_id, link.incoming.boot_id)
         for topic, names in link.topics.items():
             self.presence_changed(topic, names)
         link.incoming, link.topics, link.is_live = None, {}, False
-        link.name_count = link.synced = link.confirmed = 0
+        link.name_count = link.charged_bytes = link.synced = link.confirmed = 0
 
     @override
     def remote_names(self, topic: str) -> Iterable[set[str]]:

@@ -22,7 +22,9 @@ class HubTopic[M](Topic[M]):
         self._hub = hub
         self._accepted = classes_of(kind, Topic) or (object,)
         if self._accepted == (object,) and kind is not object and kind is not Any:
-            raise TypeError(f"a topic's kind must be a class, a union or an alias, not {shown_value(kind)}")
+            raise TypeError(
+                f"a topic's kind must be a class (not a protocol), a union or an alias, not {shown_value(kind)}"
+            )
 
     @override
     async def publish(self, msg: M) -> None:

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from casty import MessageTooLargeError, Presence, SerializationError
-from tests.cluster.harness import pair
+from casty import ActorNotFoundError, MessageTooLargeError, Presence, SerializationError
+from casty.node.address import CLI_ADDRESS
+from tests.cluster.harness import client, pair
 from tests.topics.support import LOST, Headline, gap_counts, headlines, news, publish, rest, spawn_reader
 
 pytestmark = pytest.mark.extended
@@ -28,11 +29,45 @@ async def test_nodes_without_topics_notice_nothing_and_cause_no_gap(cluster):
     user, other = await start(cluster)
     reader = await cluster.run_on(user, spawn_reader)
     await publish_on(cluster, user, 1)
-    await cluster.kill(other)
-    await asyncio.sleep(25)
+    await cluster.stop(other)
+    await asyncio.sleep(45)
     await cluster.kill(user)
     assert reader.seen == headlines(1)
     assert cluster.systems["n1"].dead_letter_count == 0
+
+
+async def test_gap_follows_a_node_that_begins_to_publish_while_it_is_out_of_reach(cluster):
+    """[ACTOR-144]: Its refusal of the probe holds only as long as the connection."""
+    here, there = await start(cluster)
+    reader = await cluster.run_on(here, spawn_reader)
+    cluster.partition({here}, {there})
+    await asyncio.sleep(8)
+    await publish_on(cluster, there, 1)
+    reader.seen.clear()
+    await cluster.stop(there)
+    cluster.heal()
+    await asyncio.sleep(15)
+    assert LOST in reader.seen
+
+
+@pytest.mark.parametrize("advertise", [None, CLI_ADDRESS])
+async def test_brief_node_or_command_causes_no_gap(advertise):
+    async with client() as system, news(system).subscribe() as events:
+        for _ in range(5):
+            async with client(system, advertise=advertise) as brief:
+                with pytest.raises(ActorNotFoundError):
+                    await brief.ref("nobody", node=system.node_id).ask(1)
+        assert await rest(events, 45) == []
+
+
+async def test_topic_that_is_first_used_long_after_its_creation_has_no_gap(cluster):
+    system = await cluster.start(1)
+    await cluster.add_node()
+    await asyncio.sleep(2)
+    topic = news(system)
+    await asyncio.sleep(15)
+    async with topic.subscribe() as events:
+        assert await rest(events, 15) == []
 
 
 async def test_actor_can_subscribe_and_publish_before_its_node_starts(cluster):

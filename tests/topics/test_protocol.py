@@ -7,6 +7,7 @@ import msgpack
 import pytest
 
 from casty.base import _protocol as p
+from casty.network import admission
 from casty.topics import hub
 from tests.cluster.harness import client
 from tests.support.peers import dialling, peer_of
@@ -94,6 +95,30 @@ async def test_peer_that_exceeds_a_limit_is_disconnected(joins, monkeypatch):
             await peer.refused()
         assert await rest(events) == [LOST]
         assert await numbers(system).present() == frozenset()
+
+
+async def test_subscriptions_of_all_clients_share_the_budget_of_observers(monkeypatch):
+    """[TOPIC-3]: A stream's end gives its part back."""
+    monkeypatch.setattr(admission, "POOL_BYTES", 4000)
+
+    def join(peer, prefix, count):
+        say(peer, ["open"], *(["join", "news", f"{prefix}{each}"] for each in range(count)))
+
+    async with (
+        client() as system,
+        numbers(system).subscribe(),
+        peer_of(system, node_id="one") as one,
+        peer_of(system, node_id="two") as two,
+    ):
+        join(one, "a", 10)
+        await idle(one, 1)
+        join(two, "b", 10)
+        async with asyncio.timeout(3):
+            await two.refused()
+        assert len(await numbers(system).present()) == 10
+        join(one, "c", 12)
+        await idle(one, 1)
+        assert len(await numbers(system).present()) == 12
 
 
 async def test_light_client_is_refused():
