@@ -34,6 +34,7 @@ RECORDS = {
     "casty.raft_host.apply.callbacks": ["LogPosition", "Stamp"],
     "casty.replicated.api.changes": ["Changed", "Deleted", "QueryFailed", "UpToDate"],
     "casty.replicated.api.jobs": ["Done", "Failed", "JobContext"],
+    "casty.topics.events": ["Gap", "Presence"],
 }
 
 
