@@ -76,6 +76,6 @@ def _mutables_in(values: Iterable[object], outside: object) -> dict[int, object]
         else:
             continue
         visited.add(id(each))
-        if kind.__hash__ in (None, object.__hash__):
+        if each.__class__.__hash__ in (None, object.__hash__):
             found[id(each)] = each
     return found
