@@ -54,7 +54,7 @@ class BusyActor(TypedDict):
 
 
 class BusyReport(TypedDict):
-    """The number of a node's busy actors, and those among them that lead either ranking."""
+    """A node's count of busy actors, and those with the longest running handlers or the fullest mailboxes."""
 
     busy: int
     actors: list[BusyActor]

@@ -222,7 +222,8 @@ class LinkedHub(hub.Hub, MeshObserver):
     @override
     async def publish(self, topic: str, message: object) -> None:
         await self.ready()
-        # Encode first, so that an error does not depend on who subscribes, and nobody has got the message.
+        # Encode before any delivery. Otherwise, an encoding error would depend on who subscribes, and could be
+        # raised after some subscribers had received the message.
         data = self._node.wire.values.encode(message)
         frame = self._frame("message", topic, data)
         if len(self._published) < PUBLISHED_MAX:
@@ -373,8 +374,11 @@ class LinkedHub(hub.Hub, MeshObserver):
                 self._lost.setdefault(link.incoming.node_id, link.incoming.boot_id)
         for topic, names in link.topics.items():
             self.presence_changed(topic, names)
-        link.incoming, link.topics, link.is_live = None, {}, False
-        link.name_count = link.charged_bytes = link.synced = link.confirmed = 0
+        link.incoming = None
+        link.topics = {}
+        link.is_live = False
+        link.name_count = link.charged_bytes = 0
+        link.synced = link.confirmed = 0
 
     @override
     def remote_names(self, topic: str) -> Iterable[set[str]]:

@@ -40,7 +40,10 @@ class Audience:
 
 
 class Hub:
-    """Passes events to the local subscribers. `LinkedHub` overrides the methods that concern other nodes."""
+    """Keeps a system's subscriptions to topics, and delivers each message to their subscribers.
+
+    A local `ActorSystem` uses this class. A node uses the subclass `LinkedHub`, which adds the other nodes.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
@@ -192,7 +195,7 @@ class Hub:
         self._wake(readers)
 
     async def close(self) -> None:
-        """End the iterators, after the events that they have queued."""
+        """End all subscriptions. Each `async for` loop still reads its queued events, and then finishes."""
         self.is_closed = True
         for audience in self.audiences.values():
             for each in audience.subscribers:

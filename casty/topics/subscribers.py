@@ -29,7 +29,10 @@ class Subscriber(ABC):
     """`on_caught_up` is called when the subscriber has read everything from before the dropped messages."""
 
     def __init__(self, subscription: Subscription, on_caught_up: Callable[[Subscriber], None]) -> None:
-        self.topic, self.accepted, self.name, self.backlog = subscription
+        self.topic = subscription.topic
+        self.accepted = subscription.accepted
+        self.name = subscription.name
+        self.backlog = subscription.backlog
         self.is_behind = self.has_ended = False
         self.shown = frozenset[str]()
         """The names in the last `Presence`."""

@@ -176,7 +176,7 @@ async def test_peer_that_reads_nothing_is_skipped_and_then_told_what_it_has_miss
 
 
 async def test_gaps_repeat_while_a_peer_does_not_answer_the_stream_on_a_new_connection():
-    """[TOPIC-2]: The peer's own stream goes on, but it has forgotten this node's subscriptions."""
+    """[TOPIC-2]: The peer still sends on its own connection, but lost our subscriptions with ours."""
     async with (
         dialling() as (system, dialed, listener),
         peer_of(system, boot_id=listener.boot_id, address=listener.address) as peer,

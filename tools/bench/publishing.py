@@ -21,7 +21,7 @@ class Said:
     user: str
     text: str
     left: int
-    """The number of messages that follow in the batch."""
+    """How many messages the publisher sends after this one in the same timed batch. The last one has 0."""
 
 
 def publishing(publish: Callable[[Said], Awaitable[object]], done: Callable[[], Awaitable[object]]) -> Workload:

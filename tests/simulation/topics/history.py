@@ -17,7 +17,7 @@ class Bulletin:
 
 @dataclass(eq=False)
 class Life:
-    """One process of a node."""
+    """One run of a node, from its start to its stop or crash. A restart begins a new `Life`."""
 
     node: str
     number: int
