@@ -214,8 +214,14 @@ def check_suite(python: Path, casty: Path, folder: Path) -> None:
     conformance = python.with_name("conformance")
     package = Path(run(python, "-c", "import conformance; print(*conformance.__path__)", cwd=folder).strip())
     run(conformance, "explain", "ELECT-1", cwd=folder, prints="spec/raft.md#elect-1")
+    for command in ("conformance", "casty-wire-dump"):
+        run(python.with_name(command), "--version", cwd=folder, prints=f" {__version__}\n")
+    run(conformance, "new", "node-go", "go-node", cwd=folder, prints="go build")
+    if not (folder / "go-node" / "protocol.go").exists():
+        sys.exit("`conformance new node-go` did not copy protocol.go; check that the wheel has the adapters")
+    run(conformance, "new", "node-python", "my-node", cwd=folder)
     cases = ("F-01", "E-02", "P-03")  # F-01 sends the golden vectors
-    for node in ((python, package / "minimal" / "node.py"), (casty, "node")):
+    for node in ((python, folder / "my-node" / "node.py"), (casty, "node")):
         run(conformance, "run", *cases, "--workers", "1", "--no-unexpected-skips", "--", *node, cwd=folder)
 
     store = ("--profile", "store", "calm", "--", python, package / "adapters" / "casty.py")

@@ -24,6 +24,21 @@ jobs:
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
       - run: .ci/run
 
+  action:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - name: Run a scripted, a disk and a live case through the suite's own action
+        uses: ./conformance
+        with:
+          arguments: --level raft E-06 P-77 C-01 -- node conformance/javascript/node.mjs
+
   windows:
     runs-on: windows-2025
     timeout-minutes: 30
