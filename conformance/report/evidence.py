@@ -122,7 +122,7 @@ def _draw(records: Sequence[Record], outcome: Outcome, title: str) -> str:
 
 def _failure_mark(record: Record, outcome: Outcome) -> Marked:
     """Return a mark that shows the failure in the diagram, at the time of `record`."""
-    description = f"wanted {outcome.expected}" if outcome.expected else outcome.reason
+    description = f"wanted {outcome.expected}\ngot {outcome.got}" if outcome.expected else outcome.reason
     return Marked(record.time, None, outcome.state, description)
 
 
@@ -164,23 +164,21 @@ def _line(record: Record) -> tuple[str, str]:
     match record:
         case Sent():
             fate = "" if record.fate == "passed" else f" · {record.fate}"
-            return f"{record.source or '?'} → {record.target or '?'}", f"{_summary(record.frame)}{fate}"
+            return _direction(record.source, record.target), f"{_summary(record.frame)}{fate}"
         case Raw():
-            direction = f"{record.source or '?'} → {record.target or '?'}"
-            return (
-                direction,
-                f"{len(record.data):,} bytes, no frame ({record.problem}): {record.data[:24].hex(' ')}",
-            )
+            text = f"{len(record.data):,} bytes, no frame ({record.problem}): {record.data[:24].hex(' ')}"
+            return _direction(record.source, record.target), text
         case Opened():
             lane = f", lane {record.lane}" if record.lane else ""
-            return (
-                f"{record.dialler or '?'} → {record.listener}",
-                f"connection {record.connection} opened{lane}",
-            )
+            return _direction(record.dialler, record.listener), f"connection {record.connection} opened{lane}"
         case Closed():
             return record.source or "", f"connection {record.connection} closed: {record.how}"
         case Marked():
             return record.node or "", f"{record.event} {record.text}".strip()
+
+
+def _direction(source: str | None, target: str | None) -> str:
+    return f"{source or '?'} → {target or '?'}"
 
 
 def _summary(frame: Frame) -> str:

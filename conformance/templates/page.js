@@ -28,14 +28,33 @@
     entry.scrollIntoView();
   }
 
+  // Covers a diagram's node names with a copy that stays at the top while the diagram scrolls.
+  function pinNames(picture) {
+    const names = [...picture.querySelectorAll(".box, .name")];
+    const { y = 0, height = 0 } = names[0]?.getBBox() ?? {};
+    const [top, bottom] = [y - 4, y + height + 4];
+    const head = picture.cloneNode(false);
+    head.append(...names.map((name) => name.cloneNode(true)));
+    head.classList.add("pinned");
+    head.ariaHidden = "true";
+    head.setAttribute("viewBox", `0 ${top} ${picture.getAttribute("width")} ${bottom - top}`);
+    head.setAttribute("height", bottom - top);
+    head.style.margin = `${top}px 0 ${-bottom}px`;
+    picture.before(head);
+  }
+
   // A diagram can only be scrolled once it is visible, so wait until it has a size.
   const diagrams = new ResizeObserver((changes) => {
     for (const { target: box } of changes) {
       if (!box.clientHeight) continue;
       diagrams.unobserve(box);
-      const failure = box.querySelector(".offending") ?? [...box.querySelectorAll(".rule, .last")].pop();
-      if (failure)
-        box.scrollTop += failure.getBoundingClientRect().top - box.getBoundingClientRect().top - box.clientHeight / 2;
+      pinNames(box.querySelector("svg"));
+      const label = box.querySelector(".offending ~ .msg g") ?? [...box.querySelectorAll(".rule + .band")].pop();
+      const failure = (label ?? box.querySelector(".last"))?.getBoundingClientRect();
+      if (!failure) continue;
+      const view = box.getBoundingClientRect();
+      box.scrollTop += failure.bottom - view.top - box.clientHeight / 2;
+      if (label) box.scrollLeft += (failure.left + failure.right - view.left - view.right) / 2;
     }
   });
   for (const box of document.querySelectorAll(".drawn")) diagrams.observe(box);
@@ -54,4 +73,10 @@
     for (const entry of entries) if (!entry.hidden) entry.open = !close;
   });
   open();
+
+  // The replay commands name this page's directory. On Windows they run in WSL, where its path differs.
+  if (location.protocol === "file:" && !navigator.platform.startsWith("Win")) {
+    const directory = decodeURIComponent(new URL(".", location).pathname).slice(0, -1);
+    for (const out of document.querySelectorAll(".out")) out.textContent = `'${directory.replaceAll("'", "'\\''")}'`;
+  }
 })();

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from conformance.wire.describe import members_text, value_text
 from conformance.wire.extension import Dataclass
@@ -10,6 +10,9 @@ from conformance.wire.message import Message
 
 type Tone = Literal["vote", "append", "quiet", "snapshot", "actor", "control", "error", "lead", "fault", "note"]
 """The category of a message or event, which determines its color in a diagram."""
+
+UPKEEP: Final = {"PEER_LIST.hello": "hello", "PEER_LIST.peers": "peer list", "PING": "ping"}
+"""The kinds of messages that only maintain connections, each with the noun by which a summary counts it."""
 
 
 def caption(message: Message) -> tuple[str, Tone]:
@@ -34,26 +37,18 @@ def caption(message: Message) -> tuple[str, Tone]:
             return f"refused{hint} {_higher(message)}".rstrip(), "error"
         case "INSTALL_SNAPSHOT_REQ":
             end = message["offset"] + len(message["data"])
-            upto = message["last_included_index"]
-            return (
-                f"snapshot up to {upto}: bytes {message['offset']:,}–{end:,}{' done' * message['done']}",
-                "snapshot",
-            )
+            chunk = f"bytes {message['offset']:,}–{end:,}{' done' * message['done']}"
+            return f"snapshot up to {message['last_included_index']}: {chunk}", "snapshot"
         case "INSTALL_SNAPSHOT_RES":
             return "installed ✓" if message["installed"] else f"next byte {message['offset']:,}", "snapshot"
         case "ACTOR_MSG":
             return f"{message.name} ← {_value(message['message'])}", "actor"
         case "ASK_REQ":
             return f"ask {message.name} {_value(message['message'])}", "actor"
+        case "ASK_RES" if "value" in message.fields:
+            return f"reply {_value(message['value'])}", "actor"
         case "ASK_RES":
-            return (
-                (f"reply {_value(message['value'])}", "actor")
-                if "value" in message.fields
-                else (
-                    f"reply ✗ {message.get('code')}",
-                    "error",
-                )
-            )
+            return f"reply ✗ {message.get('code')}", "error"
         case "LOOKUP_REQ":
             return f"where is {message.name}?", "actor"
         case "LOOKUP_RES":

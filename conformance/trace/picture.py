@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from html import escape
 from math import atan2, degrees, log2
+from textwrap import wrap
 from typing import Final
 
+from conformance.strings import shortened
 from conformance.trace.svg_style import LEGEND, STYLE
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note, Role, Row, Timeline
 
@@ -18,6 +20,7 @@ _GUTTER: Final = 74
 _LEFT: Final = 66
 _HEAD: Final = 34
 _ROW: Final = 25
+_LINE: Final = 15
 _SLOPE: Final = 10
 _GAP_MAX: Final = 30
 _CHARACTER_WIDTH: Final = 6.3
@@ -26,6 +29,10 @@ _LANE_WIDTHS: Final = {1: 320, 2: 320, 3: 270, 4: 240, 5: 215, 6: 195, 7: 180}
 """The distance in pixels between the nodes' lines, by number of nodes."""
 _OVERHANG: Final = 40
 """The number of pixels by which a summary row extends beyond the lines of its nodes."""
+_PLATE_CHARACTERS: Final = 40
+"""The length of a line in a note or a summary row, which fits the screen of a phone."""
+_LABEL_CHARACTERS_MAX: Final = 2400
+"""The length at which a label is truncated. It is enough for what any failure wanted and got."""
 
 
 def svg(timeline: Timeline, title: str = "", *, time_origin: float | None = None) -> str:
@@ -70,6 +77,9 @@ class _Drawing:
         self._with_head = with_head
         self._first_time = timeline.rows[0].time if timeline.rows else 0.0
         self._time_origin = self._first_time if time_origin is None else time_origin
+        offending = (row for row in timeline.rows if isinstance(row, Arrow) and row.is_offending)
+        # A narrow screen shows only one lane, so a failure's note must be below the message that it is about.
+        self._note_x = next(map(self._label_x, offending), (_GUTTER + self._width) / 2)
         self._at = list(self._positions())
         self._bottom = (self._at[-1] if self._at else self._top) + 40
 
@@ -117,8 +127,9 @@ class _Drawing:
         for row in self._timeline.rows:
             passed = max(0.0, row.time - before)
             y += min(_GAP_MAX, 3.2 * log2(1 + passed / 0.004))
+            y += _LINE * (len(self._label(row)) - 1)  # A label grows upward from its row.
             yield round(y)
-            y += _ROW + (6 if isinstance(row, NodeEvent | Band) else 0)
+            y += _ROW + (0 if isinstance(row, Arrow) and not row.is_offending else 6)
             before = row.end if isinstance(row, Band) else row.time
 
     def _names_at(self, y: int) -> Iterator[str]:
@@ -150,7 +161,8 @@ class _Drawing:
         # show a frame one millisecond apart from the report, which is made from the file.
         stored_time = round(row.time, 6)
         if isinstance(row, Arrow) and row.is_offending:
-            yield _rect("offending", 4, y - 13, self._width - 8, _ROW + _SLOPE - 4, 6)
+            above = _LINE * (len(self._label(row)) - 1)
+            yield _rect("offending", 4, y - 15 - above, self._width - 8, _ROW + _SLOPE - 4 + above, 6)
         yield _text("time", _GUTTER - 12, y + 4, f"{stored_time - self._time_origin:.3f}")
         match row:
             case Arrow():
@@ -160,10 +172,8 @@ class _Drawing:
             case NodeEvent():
                 yield from self._badge(self._x[row.node], y, row.text, f"event {row.tone}")
             case Note():
-                right = self._width - 16
-                yield _path(f"rule {row.tone}", f"M{_GUTTER} {y}H{right}")
-                middle = (_GUTTER + right) / 2
-                yield _text(f"label middle {row.tone}", middle, y + 4, self._fit(row.text, 3))
+                yield _path(f"rule {row.tone}", f"M{_GUTTER} {y}H{self._width - 16}")
+                yield from self._plate(row, self._note_x, y, 0, row.tone)
             case _:
                 pass
         for node, text in row.badges.items():
@@ -174,31 +184,48 @@ class _Drawing:
         end = self._x[row.target]
         lost = row.fate == "dropped"
         tone = row.tone
-        direction = 1 if end > start else -1
+        direction = 1 if end >= start else -1
         if start == end:
-            direction = 1
             end = start + 60
         x1 = start + 5 * direction
-        x2 = end - 6 * direction
-        y2 = float(y + _SLOPE)
+        x2, y2 = end - 6 * direction, float(y + _SLOPE)
         if lost:
-            x2 = round((x1 + x2) / 2)
-            y2 = y + _SLOPE / 2
+            x2, y2 = round((x1 + x2) / 2), y + _SLOPE / 2
         broken = "" if row.fate == "passed" else " broken"
-        suffix = "" if row.fate == "passed" else f" · {row.fate}"
         yield f'<g class="msg"><title>{_escaped(row.about)}</title>'
         yield _path(f"arrow {tone}{broken}", f"M{x1} {y}L{x2} {y2}")
         if lost:
             yield _path("cross", f"M{x2 - 5} {y2 - 5}l10 10m0 -10l-10 10")
         else:
             yield _path(f"head {tone}", f"M{x2 + direction} {y2}l{-9 * direction} -5v10z")
-        clear = self._badge_width(row)
-        middle = start + direction * (self._lane + clear) / 2
-        text = self._fit(row.text + suffix, 1, clear)
+        middle = self._label_x(row)
         slope = _SLOPE * abs(middle - start) / max(1, abs(end - start))
         angle = degrees(atan2(y2 - y, x2 - x1)) if direction > 0 else degrees(atan2(y - y2, x1 - x2))
-        turned = f' transform="rotate({angle:.1f} {middle:.0f} {y + slope:.1f})"'
-        yield _text(f"label middle {tone}", middle, y + slope - 4.5, text, turned) + "</g>"
+        yield f'<g transform="rotate({angle:.1f} {middle:.0f} {y + slope:.1f})">'
+        kind = "label middle" if row.is_offending else f"label middle {tone}"  # Pale text would fade on red.
+        yield from _stacked(kind, middle, y + slope - 4.5, self._label(row))
+        yield "</g></g>"
+
+    def _label(self, row: Row) -> list[str]:
+        """Return the lines of a row's label. A long one is wrapped, because any field may decide a failure."""
+        width = _PLATE_CHARACTERS
+        match row:
+            case Arrow():
+                text = row.text if row.fate == "passed" else f"{row.text} · {row.fate}"
+                width = max(8, int((self._lane - 26 - self._badge_width(row)) / _CHARACTER_WIDTH))
+            case Band() if row.end - row.time >= 0.05:
+                text = f"{row.text}, {row.end - row.time:.1f} s"
+            case Band() | Note():
+                text = row.text
+            case _:
+                text = ""
+        parts = shortened(text, _LABEL_CHARACTERS_MAX).splitlines()
+        return [line for part in parts for line in wrap(part, width, break_on_hyphens=False)] or [""]
+
+    def _label_x(self, row: Arrow) -> float:
+        """Return the middle of an arrow's label, which is in the lane next to the sender."""
+        direction = 1 if self._x[row.target] >= self._x[row.source] else -1
+        return self._x[row.source] + direction * (self._lane + self._badge_width(row)) / 2
 
     def _badge_width(self, row: Arrow) -> float:
         """Return the width in pixels that the sender's badge takes from the arrow's label."""
@@ -207,26 +234,23 @@ class _Drawing:
 
     def _band(self, row: Band, y: int) -> Iterator[str]:
         positions = [self._x[node] for group in row.groups for node in group]
-        left = min(positions)
-        right = max(positions)
-        duration = row.end - row.time
-        text = f"{row.text}, {duration:.1f} s" if duration >= 0.05 else row.text
-        fitted = self._fit(text, max(1.0, (right - left) / self._lane), -2 * _OVERHANG)
-        half = max((right - left) / 2 + _OVERHANG, len(fitted) * _CHARACTER_WIDTH / 2 + 16)
-        middle = max((left + right) / 2, _GUTTER + half)
-        yield _rect("band", middle - half, y - 11, 2 * half, 22, 11)
-        yield _text("label middle quiet inband", middle, y + 4, fitted)
+        left, right = min(positions), max(positions)
+        return self._plate(row, (left + right) / 2, y, (right - left) / 2 + _OVERHANG, "quiet")
+
+    def _plate(self, row: Row, middle: float, y: int, half_min: float, tone: str) -> Iterator[str]:
+        """Yield a row's label on a rounded background that extends at least `half_min` pixels to each side."""
+        lines = self._label(row)
+        half = max(half_min, max(map(len, lines)) * _CHARACTER_WIDTH / 2 + 22)
+        middle = max(min(middle, self._width - half), _GUTTER + half)
+        above = _LINE * (len(lines) - 1)
+        yield _rect("band", middle - half, y - 11 - above, 2 * half, 22 + above, 11)
+        yield from _stacked(f"label middle {tone} inband", middle, y + 4, lines)
 
     def _badge(self, x: int, y: int, text: str, kind: str) -> Iterator[str]:
         width = round(len(text) * 6.6 + 16)
         left = min(max(_GUTTER, x - width // 2), self._width - width - 4)
         yield _rect(kind, left, y - 10, width, 20, 10)
         yield _text(f"{kind} chiptext", left + width / 2, y + 4, text)
-
-    def _fit(self, text: str, lanes: float, less: float = 0) -> str:
-        """Truncate `text` to the width of `lanes` gaps between node lines, minus `less` pixels."""
-        most = max(8, int((self._lane * lanes - 26 - less) / _CHARACTER_WIDTH))
-        return text if len(text) <= most else text[: most - 1] + "…"
 
 
 def _opening(width: int, height: int, more: str = "") -> str:
@@ -237,8 +261,12 @@ def _opening(width: int, height: int, more: str = "") -> str:
     )
 
 
-def _text(kind: str, x: float, y: float, text: str, more: str = "") -> str:
-    return f'<text class="{kind}" x="{x:g}" y="{y:g}"{more}>{_escaped(text)}</text>'
+def _text(kind: str, x: float, y: float, text: str) -> str:
+    return f'<text class="{kind}" x="{x:g}" y="{y:g}">{_escaped(text)}</text>'
+
+
+def _stacked(kind: str, x: float, bottom: float, lines: list[str]) -> Iterator[str]:
+    return (_text(kind, x, bottom + _LINE * at, line) for at, line in enumerate(lines, 1 - len(lines)))
 
 
 def _rect(kind: str, x: float, y: float, width: float, height: float, radius: int = 0) -> str:

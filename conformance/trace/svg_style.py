@@ -45,28 +45,10 @@ text.chiptext{text-anchor:middle;font-size:11.5px}
 text.event{font-weight:600}
 text.event.lead,text.event.fault{fill:var(--bg)}
 text.fault.label{fill:var(--fault)}
-.arrow.vote{stroke:var(--vote)}
-.head.vote{fill:var(--vote)}
-text.vote{fill:var(--vote)}
-.arrow.append{stroke:var(--append)}
-.head.append{fill:var(--append)}
-text.append{fill:var(--append)}
-.arrow.quiet{stroke:var(--quiet)}
-.head.quiet{fill:var(--quiet)}
-text.quiet{fill:var(--quiet)}
-.arrow.snapshot{stroke:var(--snapshot)}
-.head.snapshot{fill:var(--snapshot)}
-text.snapshot{fill:var(--snapshot)}
-.arrow.actor{stroke:var(--actor)}
-.head.actor{fill:var(--actor)}
-text.actor{fill:var(--actor)}
-.arrow.control{stroke:var(--control)}
-.head.control{fill:var(--control)}
-text.control{fill:var(--control)}
-.arrow.error{stroke:var(--error)}
-.head.error{fill:var(--error)}
-text.error{fill:var(--error)}
-"""
+""" + "".join(
+    f".arrow.{tone}{{stroke:var(--{tone})}}\n.head.{tone},text.{tone}{{fill:var(--{tone})}}\n"
+    for tone in ("vote", "append", "quiet", "snapshot", "actor", "control", "error")
+)
 
 LEGEND: Final = (
     ("line", "follower", "follower"),

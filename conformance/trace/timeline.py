@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from conformance.trace.labels import Tone, caption
+from conformance.strings import counted
+from conformance.trace.labels import UPKEEP, Tone, caption
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note, Role, Row, Timeline, nodes_of
 from conformance.wire.describe import summary
@@ -44,7 +45,7 @@ def build_timeline(
         everything: Whether to give every message its own row. By default, consecutive heartbeats and peer lists
             share a row, and pings are omitted.
         is_asked: A predicate that selects the frames to show. By default, all are shown.
-        offending: The record that shows a failure. Its arrow is marked, and never merged with others.
+        offending: The record that shows a failure. Its arrow is marked, lists its fields, and is never merged.
         rows_max: The maximum number of rows. Later rows are only counted.
     """
     builder = _TimelineBuilder(is_asked, offending)
@@ -150,6 +151,8 @@ class _TimelineBuilder:
             yield _Item(arrow, hidden=hidden)
             return
         arrow.text, arrow.tone = caption(message)
+        if arrow.is_offending:  # A caption omits most fields, and any of them may be the wrong one.
+            arrow.text = f"{source} → {target} {summary(message)}"
         about = [f"{record.time:.6f} s  {source} → {target}", summary(message), f"{record.frame.size:,} bytes"]
         arrow.about = "\n".join(
             [*about, *([f"{record.fate} {record.detail}"] if record.fate != "passed" else [])]
@@ -172,10 +175,6 @@ class _TimelineBuilder:
     def _routine_category(self, message: Message, source: str, target: str) -> str:
         """Return the category of a routine message, such as "heartbeat", or "" for other messages."""
         match message.kind:
-            case "PEER_LIST.hello" | "PEER_LIST.peers":
-                return "hello" if message.kind.endswith("hello") else "peer list"
-            case "PING":
-                return "ping"
             case "HEARTBEAT":
                 return "heartbeat"
             case "APPEND_ENTRIES_REQ" if not message["entries"]:
@@ -189,8 +188,8 @@ class _TimelineBuilder:
                 return "chunk"
             case "INSTALL_SNAPSHOT_RES" if not message["installed"]:
                 return "answer"
-            case _:
-                return ""
+            case kind:
+                return UPKEEP.get(kind, "")
 
     def _update_sender(self, arrow: Arrow, message: Message, source: str) -> NodeEvent | None:
         """Update the sender's role, term and commit index from a message, and show the changes on its arrow.
@@ -324,14 +323,7 @@ def _band(run: list[_Item]) -> Iterator[Row]:
         return
     kinds = Counter(item.routine for item in run)
     answers = kinds.pop("answer", 0)
-    text = ", ".join(_count(count, kind) for kind, count in kinds.most_common())
-    if answers:
-        text = f"{text} and {_count(answers, 'answer')}" if text else _count(answers, "answer")
-    first = run[0].row.time
-    last = run[-1].row.time
+    requests = ", ".join(counted(count, kind) for kind, count in kinds.most_common())
+    text = " and ".join(filter(None, [requests, counted(answers, "answer") if answers else ""]))
     groups = tuple(dict.fromkeys(tuple(nodes_of(item.row)) for item in run))
-    yield Band(first, end=last, text=text, groups=groups)
-
-
-def _count(count: int, kind: str) -> str:
-    return f"{count:,} {kind}{'s' * (count != 1)}"
+    yield Band(run[0].row.time, end=run[-1].row.time, text=text, groups=groups)

@@ -13,6 +13,7 @@ from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import read_trace
 from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note
+from conformance.wire.describe import summary
 from conformance.wire.frame import Frame
 from conformance.wire.message import decode, encode, message
 from conformance.wire.value import Dataclass
@@ -121,6 +122,19 @@ def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
     text = page(build_timeline(hostile_trace()), title="</title><script>")
     assert "<script" not in text
     assert not re.search(r'(?:src|href)\s*=\s*"|url\(|@import', text)
+
+
+def test_long_labels_are_wrapped_and_the_offending_message_lists_its_fields() -> None:
+    """Seven nodes make the lanes narrow, but no label loses its end."""
+    records: list[Record] = [Marked(0.0, f"n{number}", "start", "") for number in range(1, 8)]
+    joint, learners = frame_events(golden("APPEND-JOINT") + golden("APPEND-LEARNERS"))
+    wanted = "wanted " + "a long explanation " * 20 + "and commit=2"
+    offending = Sent(0.2, 1, "n1", "n2", learners.frame)
+    records += [Sent(0.1, 1, "n1", "n2", joint.frame), offending, Marked(0.2, None, "FAIL", wanted)]
+    root = ElementTree.fromstring(svg(build_timeline(records, offending=offending)))
+    drawn = "".join(text.text or "" for text in root.iterfind(".//{*}text")).replace(" ", "")
+    for label in (caption(decode(joint.frame))[0], summary(decode(learners.frame)), wanted):
+        assert label.replace(" ", "") in drawn
 
 
 def test_picture_shows_the_same_time_before_and_after_a_trace_is_stored() -> None:
