@@ -13,8 +13,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shlex
-from collections.abc import Iterator
+import shutil
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -48,7 +50,7 @@ def begin(folder: Path, case: Case, settings: Settings, repeat: int) -> None:
         "#!/bin/sh\n"
         f"# Runs {case.id} again, with the command and the seed of the run that created this folder.\n"
         'here=$(CDPATH= cd -- "$(dirname -- "$0")" && pwd)\n'
-        'exec ${CONFORMANCE:-conformance} replay "$@" "$here"\n',
+        'exec ${CONFORMANCE:-conformance} replay "$here" "$@"\n',
         encoding="utf-8",
     )
     script.chmod(0o755)
@@ -103,6 +105,20 @@ def read_case(folder: Path) -> SavedCase:
         raise ArtifactError(f"{path}: {error.strerror}; pass the artifact directory of a saved case") from None
     except (ValueError, KeyError, TypeError) as error:
         raise ArtifactError(f"{path} is not a valid saved case: {error!r}") from None
+
+
+def portable_command(command: Sequence[str], directory: str) -> tuple[str, ...]:
+    """Return a command that was run in `directory`, in a form that works in a copy of it on another machine.
+
+    Paths inside the directory become relative. A program outside it is left to PATH, unless that would
+    replace it with another one on this machine.
+    """
+    inside = re.compile(rf"(^|=){re.escape(directory)}(?=/|$)")
+    words = [inside.sub(r"\1.", word) for word in command]
+    if words and os.path.isabs(program := words[0]):
+        name = os.path.basename(program)
+        words[0] = name if shutil.which(name) == program or not os.path.exists(program) else program
+    return tuple(words)
 
 
 def records(folder: Path) -> Iterator[Record]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing
@@ -23,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from conformance import artifacts
-from conformance.artifacts import ArtifactError, read_case
+from conformance.artifacts import ArtifactError, SavedCase, portable_command, read_case
 from conformance.cases import load
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.node import Node
@@ -31,6 +32,7 @@ from conformance.harness.replayer import Pairing, Step, decoded, differences, re
 from conformance.model.search import PLAN_FILE
 from conformance.report.text import paths_relative_to
 from conformance.run_result import Exit
+from conformance.settings import Settings
 from conformance.suite.run import RunOptions, run_suite, say
 from conformance.trace.record import Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Trace
@@ -54,7 +56,7 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
 
     Args:
         folder: The artifact directory of the case.
-        command: The command to test. If empty, the saved command runs in its original working directory.
+        command: The command to test. If empty, the saved command is used.
         out: The directory for the new reports and artifacts.
 
     Raises:
@@ -74,18 +76,14 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
     stored = (folder if folder.is_dir() else folder.parent) / PLAN_FILE
     plan = stored.read_text(encoding="utf-8") if stored.exists() else ""
     start = Path.cwd()
-    if not command:
-        _enter(kept.directory)
     settings = replace(
-        kept.settings,
+        _prepare_command(kept, command),
         out=out,
         keep=True,
         repeat=1,
         first_repeat=kept.repeat,
         selection=(kept.case,),
         model_plan=plan,
-        command=command or kept.settings.command,
-        preload=kept.settings.preload if command in ((), kept.settings.command) else (),
     )
     with paths_relative_to(start):
         status, run = run_suite(settings, [catalogue[kept.case]], RunOptions(is_verbose=True))
@@ -111,19 +109,18 @@ def replay_node(folder: Path, node: str, command: tuple[str, ...]) -> Iterator[s
     kept = read_case(folder)
     steps = read_steps(list(artifacts.records(folder)), node)
     folder = folder.absolute()
-    if not command:
-        _enter(kept.directory)
+    settings = _prepare_command(kept, command)
     with tempfile.TemporaryDirectory(prefix="conformance-") as home:
         launch = _read_launch(folder / "nodes" / node / "config.json", Path(home) / "data")
         fresh = Node(
-            command or kept.settings.command,
+            settings.command,
             launch,
             Path(home),
             Trace(),
-            ready_seconds=15 * kept.settings.scale,
+            ready_seconds=15 * settings.scale,
             environment={},
         )
-        results = asyncio.run(_send(fresh, steps, ANSWER_SECONDS * kept.settings.scale))
+        results = asyncio.run(_send(fresh, steps, ANSWER_SECONDS * settings.scale))
     return _report(node, results)
 
 
@@ -202,10 +199,20 @@ def _text(frame: Frame | None) -> str:
     return f"{frame.kind}, malformed" if message is None else summary(message)
 
 
-def _enter(directory: str) -> None:
-    try:
-        os.chdir(directory)
-    except OSError as error:
-        raise ArtifactError(
-            f"the run was started in {directory}: {error.strerror}; give the command after --"
-        ) from None
+def _prepare_command(kept: SavedCase, command: tuple[str, ...]) -> Settings:
+    """Return a saved case's settings with the command to test, and enter the directory in which that runs.
+
+    The saved command runs in its original directory or, if this machine lacks that, in the current one.
+    """
+    saved = kept.settings
+    is_moved = not os.path.isdir(f"{kept.directory}/.")  # The dot makes it fail without permission, too.
+    if not command and not is_moved:
+        os.chdir(kept.directory)
+        return saved
+    if not command:
+        command = portable_command(saved.command, kept.directory)
+        say(f"cannot enter {kept.directory}, where the run was started")
+        say(f"running {shlex.join(command)} in the current directory; to run another command, give it after --")
+    reference = portable_command(saved.reference, kept.directory) if is_moved else saved.reference
+    preload = saved.preload if command == saved.command else ()
+    return replace(saved, command=command, reference=reference, preload=preload)
