@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from textwrap import wrap
@@ -46,15 +45,18 @@ class _Group(NamedTuple):
     rows: list[_Row]
 
 
-def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -> str:
+def table(
+    runs: Sequence[Json], paths: Sequence[Path] = (), *, is_whole: bool = False, width: int = WIDTH
+) -> str:
     """Format a text table with a column per run and a row per case.
 
     Args:
         runs: The contents of each run's `results.json`.
+        paths: The file or directory from which each run was read, if known.
         is_whole: Whether to include the cases that passed in every run.
         width: The number of columns to fit, by wrapping the titles. Many runs may need more.
     """
-    names = [printable(name) for name in _names(runs)]
+    names = [printable(name) for name in _names(runs, paths)]
     verdicts = _verdicts(runs)
     columns = zip(names, *verdicts.values(), strict=True)
     cell_widths = [max(len(State.HARNESS_ERROR), *map(len, column)) + 2 for column in columns]
@@ -75,23 +77,25 @@ def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -
                 lines += [line(first, row.states), *rest]
     lines += ["", *(line(name, cells) for name, cells in verdicts.items())]
     if len({run["impl"] for run in runs}) < len(runs):
-        lines += ["", *(f"{name}: {shlex.join(run['command'])}" for name, run in zip(names, runs, strict=True))]
+        lines.append("")
+        for name, run in zip(names, runs, strict=True):
+            lines += [f"{name}: {shlex.join(run['command'])}", f"  seed {run['seed']}, ended {run['ended']}"]
     return printable("\n".join(lines))
 
 
-def page(runs: Sequence[Json], reports: Sequence[str | None]) -> str:
+def page(runs: Sequence[Json], reports: Sequence[str | None], paths: Sequence[Path] = ()) -> str:
     """Render an HTML page that compares several runs.
 
     Args:
         runs: The contents of each run's `results.json`.
         reports: The URL of each run's `report.html`, or None if it has none.
+        paths: The file or directory from which each run was read, if known.
     """
-    names = _names(runs)
     return render(
         "compare.html",
         runs=runs,
         reports=reports,
-        names=names,
+        names=_names(runs, paths),
         verdicts=_verdicts(runs),
         groups=_groups(runs),
         count_cases=count_cases,
@@ -131,16 +135,20 @@ def _passed(column: Mapping[str, str], ids: Sequence[str]) -> str:
     return f"{states.count(State.PASS)} of {len(states)}" if states else ""
 
 
-def _names(runs: Sequence[Json]) -> list[str]:
-    """Return a column heading for each run: the implementation's name, numbered if several runs share it."""
-    counts = Counter(run["impl"] for run in runs)
-    seen: Counter[str] = Counter()
-    names: list[str] = []
-    for run in runs:
-        impl = str(run["impl"])
-        seen[impl] += 1
-        names.append(f"{impl} ({seen[impl]})" if counts[impl] > 1 else impl)
-    return names
+def _names(runs: Sequence[Json], paths: Sequence[Path]) -> list[str]:
+    """Return a column heading for each run: the implementation's name, with a label if several runs share it.
+
+    The label is the part in which the runs' paths differ, such as `before` and `after`, or else a number.
+    """
+    places = [Path(os.path.abspath(path.parent if path.name == NAMES["results"] else path)) for path in paths]
+    labels = [str(number) for number in range(1, len(runs) + 1)]
+    if len(set(places)) == len(runs) > 1:
+        while len({place.name for place in places}) == 1:
+            places = [place.parent for place in places]
+        common = os.path.commonpath([place.parent for place in places])
+        labels = [str(place.relative_to(common)) for place in places]
+    impls = [str(run["impl"]) for run in runs]
+    return [f"{impl} ({labels[at]})" if impls.count(impl) > 1 else impl for at, impl in enumerate(impls)]
 
 
 def _by_group(runs: Sequence[Json]) -> Iterator[tuple[str, list[str]]]:
