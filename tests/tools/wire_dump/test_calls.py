@@ -147,6 +147,20 @@ def test_slower_than_keeps_unanswered_calls_and_omits_long_polls(tool: Tool) -> 
     assert len(calls(tool, tcp.file())) == 4
 
 
+@pytest.mark.parametrize("service", ["$actors", "$commands"])
+def test_a_watch_is_a_long_poll(tool: Tool, service: str) -> None:
+    """[WATCH-1, EXECUTE-7] A watch is neither slow nor unanswered, unlike a user's message of that name."""
+    watch = {"op": "watch"}
+    tcp = TcpBuilder().greet().send(ask(1, service, watch)).send(ask(2, service, watch))
+    tcp.send(ask(3, "desk", watch)).send(ask(4, service, {"op": "open"})).later(10)
+    capture = tcp.send(reply(1), back=True).send(reply(3), back=True).send(reply(4), back=True).file()
+    slow = calls(tool, capture, "--slower-than", 1, fields=("actor", "message"))
+    assert slow == [("desk", "watch"), (service, "open")]
+    assert tool("calls", capture).out.count("(long poll)") == 2
+    stats = tool("stats", capture).out
+    assert "ASK_REQ → ASK_RES (long poll)" in stats and "unanswered 0," in stats
+
+
 def test_options_select_whole_calls(tool: Tool) -> None:
     tcp = TcpBuilder().greet().send(requests("message", sell(1, 1), sell(2, 2, "event/b"))).later(1)
     capture = tcp.send(response(1), back=True).send(response(2), back=True).file()

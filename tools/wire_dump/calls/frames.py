@@ -132,7 +132,10 @@ def _append(data: bytes) -> Request:
 def _ask(message: Message) -> Request:
     actor = message.name
     has_own_outcome = actor in ("$log", "$commands")
+    is_long_poll = False
     match message["message"]:
+        case {"op": "watch"} if actor in ("$actors", "$commands"):  # WATCH-1, EXECUTE-7
+            message_type, is_long_poll = "watch", True
         case ["ask" | "send", str(address), _, str(name), bytes(), _] if actor == "$relay":  # SHARD-7
             actor, message_type, has_own_outcome = address, name, True
         case ["client ask" | "client send", _, [str(name), bytes(), _]] if "/" in actor:  # SHARD-8
@@ -144,7 +147,13 @@ def _ask(message: Message) -> Request:
     millis = message.get("timeout_ms")
     timeout = None if millis is None else millis / 1000
     return Request(
-        "ask", "ASK_REQ → ASK_RES", actor, message_type, has_own_outcome=has_own_outcome, timeout=timeout
+        "ask",
+        "ASK_REQ → ASK_RES" + " (long poll)" * is_long_poll,
+        actor,
+        message_type,
+        is_long_poll=is_long_poll,
+        has_own_outcome=has_own_outcome,
+        timeout=timeout,
     )
 
 
