@@ -25,6 +25,10 @@ class Writer(Protocol):
 
     def lines(self, event: Event) -> Iterable[str]: ...
 
+    def flush(self) -> Iterable[str]:
+        """Return the lines of the events that `lines` has held back."""
+        return ()
+
 
 def writer(form: str, style: Style, clock: Clock) -> Writer:
     """Return the writer for the format named by `-o`. Raise UsageError if the format is unknown."""
@@ -39,7 +43,7 @@ def writer(form: str, style: Style, clock: Clock) -> Writer:
     raise UsageError(f"-o {form}: expected {FORMATS}")
 
 
-class _JsonLines:
+class _JsonLines(Writer):
     """A writer that prints one JSON object per event. `wire-dump encode` can build frames from them."""
 
     def __init__(self, detail: int) -> None:
@@ -104,7 +108,7 @@ def error_object(problem: PayloadError) -> dict[str, Any]:
     }
 
 
-class _HexLines:
+class _HexLines(Writer):
     """A writer that prints each frame as a line of hex, and unreadable bytes as comments."""
 
     def lines(self, event: Event) -> Iterator[str]:
@@ -114,7 +118,7 @@ class _HexLines:
             yield printable(f"# offset {event.offset}: expected {event.expected}; got {event.got}")
 
 
-class _Columns:
+class _Columns(Writer):
     """A writer that prints selected fields of each frame, separated by tabs."""
 
     def __init__(self, names: Sequence[str]) -> None:

@@ -28,7 +28,7 @@ TOOL = str(ROOT / "tools" / "wire-dump")
 def test_one_aligned_line_per_frame(tool: Tool) -> None:
     """Each line shows a frame's time, sender, receiver, type, key fields, size and number."""
     capture = TcpBuilder().greet().send(heartbeat("n1", 7)).send(vote("n2", 3), back=True).file()
-    result = tool(capture)
+    result = tool(capture, "--all")
     assert result.lines == [
         "[   0.002000] n1 → n2 PEER_LIST.hello      lane=raft cluster='casty' size=3 address=10.0.0.1:8001 "
         "store=6e312020… boot=00000000…  <133 B #1>",
@@ -37,7 +37,7 @@ def test_one_aligned_line_per_frame(tool: Tool) -> None:
         "[   0.004000] n1 → n2 APPEND_ENTRIES_REQ   term=1 prev=(0,0) heartbeat commit=0 seq=7  <76 B #3>",
         "[   0.005000] n2 → n1 VOTE_RESPONSE        term=1 vote_granted=true seq=3  <49 B #4>",
     ]
-    assert tool(capture).out == result.out
+    assert tool(capture, "--all").out == result.out
 
 
 def test_the_levels_of_detail(tool: Tool) -> None:

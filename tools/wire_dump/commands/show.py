@@ -22,26 +22,40 @@ LISTED_MAX = 65_536
 
 def style_of(parsed: argparse.Namespace) -> Style:
     """Return the output style selected by the options, the terminal and NO_COLOR."""
-    return Style(is_coloured(parsed.color), parsed.detail, parsed.times, parsed.show_payload, parsed.writes)
+    # Whoever selects frames, or asks for another amount of detail, expects a line for each frame.
+    choices = (getattr(parsed, name, None) for name in ("filter", "count", "since", "until", "show_payload"))
+    is_plain = parsed.detail == 1 and all(choice is None for choice in choices)
+    folds = parsed.command in ("show", "live") and is_plain and not parsed.everything
+    colour = is_coloured(parsed.color)
+    return Style(colour, parsed.detail, parsed.times, parsed.show_payload, parsed.writes, folds)
 
 
 def show(parsed: argparse.Namespace) -> int:
     """Print the selected events, and return the exit status."""
     with opened(parsed) as (source, counter):
         out = writer(parsed.output, style_of(parsed), source.clock)
+        if source.data and source.data.pipe:
+            source.data.pipe.on_tick = lambda: write((), out)
         write(source.events, out)
         return status_of(parsed, counter)
 
 
 def write(events: Iterable[Event], out: Writer) -> None:
-    """Print events to standard output, flushing after each one if it is a terminal."""
+    """Print events to standard output, and then the lines that `out` has held back.
+
+    On a terminal, the output is flushed after each event.
+    """
     stream = sys.stdout
     prompt = stream.isatty()
-    for event in events:
-        for line in out.lines(event):
+    try:
+        for event in events:
+            for line in out.lines(event):
+                stream.write(line + "\n")
+            if prompt:
+                stream.flush()
+    finally:
+        for line in out.flush():
             stream.write(line + "\n")
-        if prompt:
-            stream.flush()
 
 
 def status_of(parsed: argparse.Namespace, counter: InputCounter) -> int:

@@ -15,6 +15,7 @@ import os
 import signal
 import stat
 import threading
+from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
@@ -51,6 +52,8 @@ class Pipe:
         self._has_ended = False
         self.is_interrupted = False
         """Whether the user has pressed Ctrl-C."""
+        self.on_tick: Callable[[], None] = lambda: None
+        """A function to call at each tick, for output that is held back after the last stage of decoding."""
         self._handles_sigint = (
             threading.current_thread() is threading.main_thread()
             and signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -71,6 +74,7 @@ class Pipe:
             self._seconds_to_tick -= monotonic() - started
             return True
         self._seconds_to_tick = TICK_SECONDS
+        self.on_tick()
         return False
 
     def read(self, size: int, /) -> bytes:
