@@ -14,7 +14,7 @@ from conformance.harness.workload.generator import Load, run_workload
 from conformance.harness.workload.session_client import is_replicated
 from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
-from conformance.outcome import ExpectationFailed, Inconclusive
+from conformance.outcome import ExpectationFailed, Inconclusive, wrong_answer
 from conformance.trace.store import Trace
 
 LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
@@ -165,10 +165,8 @@ def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, sc
     if verdict.result is Result.INCONCLUSIVE:
         raise Inconclusive(f"the history is {verdict.text}")
     examples = "; ".join(map(str, verdict.operations[:8]))
-    raise ExpectationFailed(
-        "a linearizable history (KV-2, COMMIT-4)",
-        f"{verdict.text}. Operations involved: {examples}",
-        is_safety_violation=True,
+    raise wrong_answer(
+        "a linearizable history (KV-2, COMMIT-4)", f"{verdict.text}. Operations involved: {examples}"
     )
 
 
@@ -182,18 +180,14 @@ def expect_no_lost_writes(history: list[Operation], final: Mapping[str, object])
             if done.op == "append":
                 count = str(value or "").split().count(str(done.argument).strip())
                 if not (done.outcome == "ok") <= count <= (done.outcome != "failed"):
-                    raise ExpectationFailed(
-                        f"{done} to be in the final value {_allowed_count(done)}",
-                        f"{count} times",
-                        is_safety_violation=True,
+                    raise wrong_answer(
+                        f"{done} to be in the final value {_allowed_count(done)}", f"{count} times"
                     )
         acked = sum(done.argument for done in operations if done.op == "incr" and done.outcome == "ok")
         unknown = sum(done.argument for done in operations if done.op == "incr" and done.outcome == "unknown")
         if any(done.op == "incr" for done in operations) and not acked <= _number(value) <= acked + unknown:
-            raise ExpectationFailed(
-                f"{key} to be between {acked} (the acknowledged count) and {acked + unknown}",
-                repr(value),
-                is_safety_violation=True,
+            raise wrong_answer(
+                f"{key} to be between {acked} (the acknowledged count) and {acked + unknown}", repr(value)
             )
 
 

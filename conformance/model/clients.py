@@ -10,6 +10,7 @@ from conformance.model.basics import Log, all_servers, common_prefix, configurat
 from conformance.model.leader import Leadership, Read
 from conformance.model.machine import StateMachine, read_command
 from conformance.model.server import RaftServer
+from conformance.outcome import WRONG_ANSWER
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict
 
@@ -125,7 +126,7 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
             require(is_superseded, "COMMIT-4", expected)
     elif ask.leadership is None:
         rule = "READ-3" if ask.request["op"] in ("get", "read") else "KV-2"
-        require(False, rule, "a rejection, because the node is not the leader")
+        require(False, rule, "a rejection, because the node is not the leader", observed=WRONG_ANSWER)
     elif ask.read is not None:
         _check_read(server, ask, ask.read, answer)
     else:
@@ -134,12 +135,17 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
 
 def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict[str, Any]) -> None:
     """Check that a read was confirmed by a quorum, and that it is not stale (READ-1, READ-2)."""
-    index = answer["index"]
-    rule = "MEMBERS-3" if server.is_basic else "READ-2"  # a basic trial reads only to test a quorum
     expected = "no response before a quorum confirms the leadership"
-    require(read.is_confirmed, rule, expected, observed="served a read without a quorum")
+    require(read.is_confirmed, "READ-2", expected, observed="served a read without a quorum")
+    server.events.append("read")
+    if ask.actor == "$kv":
+        indexes = range(read.index_min, max(read.index_min, server.commit_max) + 1)
+        values = (StateMachine(server.log[:index]).values.get(ask.request["key"]) for index in indexes)
+        expected = f"a committed value that includes entry {read.index_min}"
+        require(answer.get("value") in values, "READ-1", expected, observed=WRONG_ANSWER)
     if server.is_basic:
         return
+    index = answer["index"]
     require(server.commit_max >= read.first, "READ-1", "no response before its no-op is committed")
     low = max(read.index_min, read.first)
     high = server.commit_max
@@ -147,7 +153,6 @@ def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict
     if ask.actor == "$kv":
         value = StateMachine(server.log[:index]).values.get(ask.request["key"])
         require_equal(answer.get("value"), value, "READ-1", f"the value at index {index}")
-    server.events.append("read")
 
 
 def _check_command(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:

@@ -14,7 +14,7 @@ from conformance.harness import setup
 from conformance.harness.connection import field_range
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Outcome, State
-from conformance.report.deviations import STRICTER_CASES, STRICTER_RULES
+from conformance.report.deviations import STRICTER_RULES
 from conformance.report.results import results
 from conformance.report.safety import PROPERTIES, find_deviations
 from conformance.run_result import Exit, Run
@@ -66,7 +66,6 @@ def judge(script: Script, folder: Path) -> Outcome:
 def test_stricter_rules_come_from_casty_and_belong_to_no_property() -> None:
     assert {RULES[rule].source for rule in STRICTER_RULES} == {"casty"}
     assert all(STRICTER_RULES.keys().isdisjoint(each.rules) for each in PROPERTIES)
-    assert STRICTER_CASES.keys() <= load().keys()
 
 
 @pytest.mark.parametrize("case", CASES_THAT_ETCD_FAILS)

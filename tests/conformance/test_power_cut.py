@@ -44,8 +44,8 @@ def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) ->
         *("fsync(5<~/data/a.tmp>) = 0", 'rename("~/data/a.tmp", "~/data/a") = 0', "fsync(6<~/data>) = 0"),
     )
     whole = {".": None, "a": b'a\0"\x1bb'}
-    assert remains_of(tmp_path, *calls) == [{}, whole]
-    first, _ = power_cuts(tmp_path / "log", tmp_path / "data")
+    assert remains_of(tmp_path, *calls) == [{}, {".": None, "a.tmp": b""}, whole]
+    first, *_ = power_cuts(tmp_path / "log", tmp_path / "data")
     assert first.until == (tmp_path / "log").stat().st_size, "the parent directory was never synced"
     assert remains_of(tmp_path, *calls, "fsync(3<~>) = 0") == [{}, whole]
     first, last = power_cuts(tmp_path / "log", tmp_path / "data")
@@ -56,7 +56,7 @@ def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) ->
 
 def test_power_cut_may_leave_a_renamed_unsynced_file_empty(tmp_path: Path) -> None:
     calls = (*CREATED, OPENED, 'write(5<~/data/a.tmp>, "one", 3) = 3', 'rename("~/data/a.tmp", "~/data/a") = 0')
-    assert remains_of(tmp_path, *calls) == [{}, {".": None}, {".": None, "a": b""}]
+    assert remains_of(tmp_path, *calls) == [{}, {".": None}, {".": None, "a.tmp": b""}, {".": None, "a": b""}]
 
 
 def test_power_cut_may_keep_an_unlink_but_lose_the_replacement_file(tmp_path: Path) -> None:
@@ -66,7 +66,12 @@ def test_power_cut_may_keep_an_unlink_but_lose_the_replacement_file(tmp_path: Pa
         *("fsync(7<~/data/b>) = 0", 'unlink("~/data/a.tmp") = 0'),
     )
     log = tmp_path / "log"
-    assert remains_of(tmp_path, *calls)[2:] == [{".": None, "a.tmp": b"one"}, {".": None, "b": b""}]
+    assert remains_of(tmp_path, *calls)[2:] == [
+        {".": None, "a.tmp": b""},
+        {".": None, "a.tmp": b"one"},
+        {".": None, "a.tmp": b"one", "b": b""},
+        {".": None, "b": b""},
+    ]
     empty = next(cut for cut in power_cuts(log, tmp_path / "data") if cut.remains == {".": None})
     assert log.read_text()[empty.until :].startswith("7 unlink"), (
         "the empty state is possible again after the removal"

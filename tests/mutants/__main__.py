@@ -41,7 +41,7 @@ from pathlib import Path
 
 from casty.cli.console import program
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import Case, Harm, Layer
+from conformance.case import Case, Layer
 from conformance.cases import load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
@@ -216,7 +216,7 @@ def _plant_safety_bugs(mutants: list[Mutant], variant: Mutant) -> list[Mutant]:
     return [
         replace(mutant, edits=(*variant.edits, *mutant.edits), may_time_out=False)
         for mutant in mutants
-        if any(cases[id].harm in (Harm.SAFETY, Harm.DURABILITY) for id in mutant.killed_by)
+        if any(cases[id].harm.is_unsafe for id in mutant.killed_by)
     ]
 
 

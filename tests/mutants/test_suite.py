@@ -33,7 +33,7 @@ def test_every_protocol_case_kills_a_mutant() -> None:
     """Every protocol case kills a mutant, which proves that it can fail. Store cases use faulty
     stores instead.
     """
-    named = {id for mutant in HARMFUL for id in mutant.killed_by}
+    named = {id for mutant in (*HARMFUL, *load_mutants(JAVASCRIPT)) for id in mutant.killed_by}
     cases = {id for id, case in load().items() if case.profile == "protocol"}
     assert cases
     assert sorted(cases - named) == []

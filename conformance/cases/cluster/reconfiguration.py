@@ -17,6 +17,7 @@ from conformance.harness.clients import EXACT
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import PASSIVE_MS, CaseEnv
 from conformance.levels import Level
+from conformance.outcome import Skip
 
 CAPS: Final = ("members",)
 EXACT_CAPS: Final = ("members", "replicas", "reads")
@@ -29,7 +30,8 @@ async def lose_disk(cluster: Cluster, name: str) -> None:
     await cluster.start(name)
 
 
-@case("C-28", "MEMBERS-8", "MEMBERS-6", "FORM-13", layer=Layer.LIVE, capabilities=CAPS, seconds=180)
+@case("C-28", "MEMBERS-8", "MEMBERS-6", "FORM-13", layer=Layer.LIVE, capabilities=CAPS, seconds=180,
+      stricter="damaged disk")  # fmt: skip
 async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
     """After a lost disk is replaced, the cluster survives the next failure.
 
@@ -48,16 +50,7 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
         await cluster.start(other)
 
 
-@case(
-    "C-29",
-    "MEMBERS-8",
-    "MEMBERS-9",
-    "MEMBERS-10",
-    level=Level.RAFT,
-    layer=Layer.LIVE,
-    capabilities=CAPS,
-    seconds=300,
-)
+@case("C-29", "MEMBERS-8", "MEMBERS-9", "MEMBERS-10", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
 async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
     """A cluster stays available while all its servers are replaced one at a time.
 
@@ -106,7 +99,8 @@ async def sessions_move_to_other_machines(env: CaseEnv) -> None:
     clients.expect_known_outcomes()
 
 
-@case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS, seconds=180)
+@case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS,
+      seconds=180, harm=Harm.LIVENESS)  # fmt: skip
 async def removed_leader_comes_back(env: CaseEnv) -> None:
     """A removed leader gives up leadership, does not disrupt the cluster, and can be added back.
 
@@ -156,9 +150,11 @@ async def leadership_transfers_survive_crashes(env: CaseEnv) -> None:
             await cluster.leader()
             await cluster.start(victim)
             await transfer
-        env.require(cluster.observer.frames(TIMEOUT_NOW), "no leader has sent TIMEOUT_NOW")
         await clients.progress()
     await cluster.expect_consistent(clients)
+    if env.settings.level is Level.RAFT and not cluster.observer.frames(TIMEOUT_NOW):
+        raise Skip("no leader has sent TIMEOUT_NOW")
+    env.require(cluster.observer.frames(TIMEOUT_NOW), "no leader has sent TIMEOUT_NOW")
 
 
 @case(

@@ -18,7 +18,7 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster, decode_me
 from conformance.outcome import ExpectationFailed
 
 
-@case("D-84", "PEER-20")
+@case("D-84", "PEER-20", stricter="identity")
 async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     """The first leader announces the cluster id before it sends entry 1, on the same connection.
 
@@ -36,7 +36,7 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     expect_announced(scripted)
 
 
-@case("D-85", "PEER-20")
+@case("D-85", "PEER-20", stricter="identity")
 async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     """A follower announces the cluster id of entry 1 on each connection before its first request there.
 
@@ -55,7 +55,7 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     expect_announced(scripted)
 
 
-@case("D-87", "PEER-20")
+@case("D-87", "PEER-20", stricter="identity")
 async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     """A node also announces its cluster id on connections that were mid-handshake when it learned the id.
 

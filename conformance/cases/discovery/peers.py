@@ -390,7 +390,7 @@ async def redial_uses_backoff(env: CaseEnv) -> None:
         raise ExpectationFailed("2 to 24 attempts in two seconds", f"{attempts - before}")
 
 
-@case("D-09", "FORM-7", "PEER-7", harm=Harm.SAFETY)
+@case("D-09", "FORM-7", "PEER-7", harm=Harm.SAFETY, stricter="identity")
 async def non_members_may_use_actors_but_not_raft(env: CaseEnv) -> None:
     """A node that is not on the member list can ask and look up actors, but takes no part in Raft.
 
@@ -412,7 +412,7 @@ async def non_members_may_use_actors_but_not_raft(env: CaseEnv) -> None:
     n9.raft.inbox.expect_none("VOTE_RESPONSE", vote_granted=True)
 
 
-@case("D-39", "PEER-6", harm=Harm.SAFETY)
+@case("D-39", "PEER-6", harm=Harm.PROTOCOL)
 async def requests_use_dialled_connections(env: CaseEnv) -> None:
     """A node sends requests on outbound connections, and responds on the connection a request came from.
 

@@ -40,7 +40,7 @@ async def start_after_peer_exited(
     return scripted, n2
 
 
-@case("D-51", "HELLO-11", harm=Harm.DURABILITY)
+@case("D-51", "HELLO-11", harm=Harm.DURABILITY, stricter="damaged disk")
 async def stale_directory_is_refused(env: CaseEnv) -> None:
     """A member whose boot list reveals a stale data directory is rejected, however high its revision.
 
@@ -62,7 +62,7 @@ async def stale_directory_is_refused(env: CaseEnv) -> None:
     await n2.dial(scripted.node.address, "n1")
 
 
-@case("D-52", "HELLO-11", harm=Harm.DURABILITY)
+@case("D-52", "HELLO-11", harm=Harm.DURABILITY, stricter="damaged disk")
 async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
     """Without a boot list, a new boot must have a higher revision than the node announced before.
 
@@ -108,7 +108,7 @@ async def overflowed_boot_list_is_accepted(env: CaseEnv) -> None:
     await n2.dial(scripted.node.address, "n1")
 
 
-@case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY)
+@case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY, stricter="damaged disk")
 async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) -> None:
     """A member with a stale data directory is rejected even while its previous connection is still open.
 
@@ -127,7 +127,7 @@ async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) ->
     await expect_stale(scripted, n2)
 
 
-@case("D-53", "HELLO-11", harm=Harm.DURABILITY)
+@case("D-53", "HELLO-11", harm=Harm.DURABILITY, stricter="damaged disk")
 async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
     """A node with a stale data directory is still rejected after restarts have raised its revision.
 

@@ -13,7 +13,6 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LATER_TERM, ScriptedCluster, entries
 from conformance.harness.setup import ELECTION, VOTE
-from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 ELECTION_MS: Final = 120
@@ -77,7 +76,7 @@ MESSAGES: Final = (
 )
 
 
-@case("E-61", "TERM-1", "VOTE-3", "VOTE-6", level=Level.RAFT, takes=7)
+@case("E-61", "TERM-1", "VOTE-3", "VOTE-6", takes=7)
 async def higher_term_ends_the_role_and_the_vote(env: CaseEnv) -> None:
     """A server that adopts a higher term gives up its role and its vote, whichever message carried the term.
 

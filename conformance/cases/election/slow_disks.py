@@ -49,7 +49,8 @@ async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
             raise again.failure(f"no new round for {election:.1f} s", f"a new round after {waited:.2f} s")
 
 
-@case("E-14", "VOTE-4", "TERM-4", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+@case("E-14", "VOTE-4", "TERM-4", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE,
+      stricter="early vote request")  # fmt: skip
 async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     """A candidate asks for votes only when its own vote and term are durable.
 

@@ -258,7 +258,7 @@ def _boot_id(peer: Peer) -> bytes:
     return boot_id
 
 
-@case("L-09", "LAUNCH-6", "LAUNCH-1", "FORM-14", harm=Harm.DURABILITY)
+@case("L-09", "LAUNCH-6", "LAUNCH-1", "FORM-14", harm=Harm.DURABILITY, stricter="identity")
 async def node_id_is_read_from_the_directory(env: CaseEnv) -> None:
     """A node that is started without a node id uses the one in its data directory.
 

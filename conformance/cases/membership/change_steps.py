@@ -69,7 +69,7 @@ async def server_is_added(env: CaseEnv) -> None:
     await expect_result(client, id, "done")
 
 
-@case("J-78", "MEMBERS-8", "MEMBERS-3", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+@case("J-78", "MEMBERS-8", "MEMBERS-3", "COMMIT-1", capabilities=CAPS)
 async def removal_needs_the_old_majority(env: CaseEnv) -> None:
     """A leader removes servers through a joint configuration, which a majority of the old voters must store.
 
@@ -89,7 +89,7 @@ async def removal_needs_the_old_majority(env: CaseEnv) -> None:
     await expect_result(client, id, "done")
 
 
-@case("J-79", "MEMBERS-3", "MEMBERS-7", "MEMBERS-8", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+@case("J-79", "MEMBERS-3", "MEMBERS-7", "MEMBERS-8", "COMMIT-1", capabilities=CAPS)
 async def leaving_server_does_not_count_as_a_new_voter(env: CaseEnv) -> None:
     """A leader needs a majority of the new voters for both steps of a change, and reports it only then.
 
@@ -118,7 +118,7 @@ async def leaving_server_does_not_count_as_a_new_voter(env: CaseEnv) -> None:
     await expect_result(client, id, "done")
 
 
-@case("J-80", "MEMBERS-10", "MEMBERS-3", "COMMIT-1", level=Level.RAFT, capabilities=CAPS)
+@case("J-80", "MEMBERS-10", "MEMBERS-3", "COMMIT-1", capabilities=CAPS)
 async def leader_that_removes_itself_does_not_count(env: CaseEnv) -> None:
     """A leader that removes itself does not count itself among the new voters, and then steps down.
 
@@ -278,7 +278,7 @@ async def _lose_disk(env: CaseEnv, peer: Peer) -> None:
     peer.follows_leader = True
 
 
-@case("J-64", "MEMBERS-8", "FORM-1", capabilities=CAPS)
+@case("J-64", "MEMBERS-8", "FORM-1", capabilities=CAPS, stricter="damaged disk")
 async def lost_disk_is_replaced(env: CaseEnv) -> None:
     """A member that lost its disk can replace its former self under a new storage id.
 
@@ -301,7 +301,7 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
     await expect_result(client, id, "done")
 
 
-@case("J-65", "MEMBERS-7", level=Level.RAFT, capabilities=CAPS)
+@case("J-65", "MEMBERS-7", capabilities=CAPS)
 async def one_change_at_a_time(env: CaseEnv) -> None:
     """A leader runs only one membership change at a time.
 

@@ -22,7 +22,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.levels import Level
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, Skip, blaming
 from conformance.wire.message import message
 
 CAPS = ("members",)
@@ -51,6 +51,30 @@ async def follower_campaigns_at_once(env: CaseEnv) -> None:
         if asked.kind == "PRE_VOTE_REQUEST":
             raise asked.failure("VOTE_REQUEST without a pre-vote (TRANSFER-2)", "PRE_VOTE_REQUEST")
         asked.expect(term=2, last_log_index=2, last_log_term=1, formation=False, members=scripted.members)
+
+
+@case("J-95", "TRANSFER-2", "VOTE-6", "VOTE-2")
+async def successor_still_needs_a_quorum(env: CaseEnv) -> None:
+    """A server that campaigns after TIMEOUT_NOW needs the same votes as any other candidate.
+
+    given: n1 follows n2 in term 1
+    when: n2 sends TIMEOUT_NOW, and nobody votes for n1. If n1 campaigns, n3 asks for its vote in the same term
+    expect: no AppendEntries from n1, and no vote for n3. n1 may ignore TIMEOUT_NOW
+    why: the old leader may vote for another server, and the term would have two leaders
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await asyncio.gather(n2.dialled(), n3.dialled())
+    send_timeout_now(n2, 1)
+    client = await scripted.client()
+    for _ in range(2):  # The node syncs its vote before it asks, and may sync again before it leads.
+        await scripted.fence(n2)
+        await client.sleep(env.scaled(0.2))
+    if not any(request.kind == "VOTE_REQUEST" for request in n3.requests.all):
+        raise Skip("the node does not campaign after TIMEOUT_NOW")
+    with blaming("VOTE-6"):
+        n3.requests.expect_none("APPEND_ENTRIES_REQ")
+    with blaming("VOTE-2"):
+        (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
 
 
 @case("J-57", "TRANSFER-2", "MEMBERS-5", harm=Harm.LIVENESS)
@@ -92,7 +116,7 @@ async def leader_transfers_leadership_before_shutdown(env: CaseEnv) -> None:
     expect_exit(await exit_task, 0, "after SIGTERM (LAUNCH-4)")
 
 
-@case("J-54", "TRANSFER-1", capabilities=CAPS)
+@case("J-54", "TRANSFER-1", capabilities=CAPS, harm=Harm.LIVENESS)
 async def successor_needs_the_whole_log(env: CaseEnv) -> None:
     """During a leadership transfer, the leader rejects commands and waits for its successor to catch up.
 
@@ -126,7 +150,7 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
         raise ExpectationFailed("$cluster to answer done, because n3 leads (TRANSFER-1)", repr(result))
 
 
-@case("J-58", "TRANSFER-1", capabilities=CAPS)
+@case("J-58", "TRANSFER-1", capabilities=CAPS, harm=Harm.LIVENESS)
 async def transfer_waits_for_the_whole_log_to_commit(env: CaseEnv) -> None:
     """A leadership transfer waits until the entire log is committed, even if the successor is up to date.
 
@@ -150,7 +174,7 @@ async def transfer_waits_for_the_whole_log_to_commit(env: CaseEnv) -> None:
     await n2.requests.receive("TIMEOUT_NOW", term=scripted.term)
 
 
-@case("J-59", "TRANSFER-1", capabilities=CAPS)
+@case("J-59", "TRANSFER-1", capabilities=CAPS, harm=Harm.LIVENESS)
 async def learner_is_not_chosen_as_successor(env: CaseEnv) -> None:
     """A leader transfers leadership to a voter, even if a learner is equally up to date.
 

@@ -18,7 +18,7 @@ from conformance.cases.common.membership import (
     wait_for_leader_commit,
 )
 from conformance.cases.common.snapshots import CAPS, install_snapshot, snapshot_of
-from conformance.cases.common.steps import INSPECTION, start_eager_follower
+from conformance.cases.common.steps import INSPECTION, follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import (
@@ -28,7 +28,6 @@ from conformance.harness.peer.scripted_cluster import (
     ScriptedCluster,
     entries,
 )
-from conformance.levels import Level
 from conformance.outcome import blaming
 from conformance.wire.message import Entry, decode_configuration
 
@@ -61,7 +60,7 @@ async def _expect_quorums(
     await wait_for_leader_commit(quorum[0], last + 1)
 
 
-@case("J-81", *QUORUM_RULES, "MEMBERS-2", level=Level.RAFT, takes=5)
+@case("J-81", *QUORUM_RULES, "MEMBERS-2", takes=5)
 async def old_voters_alone_decide_nothing(env: CaseEnv) -> None:
     """In a joint configuration, the old voters alone can neither elect a leader nor commit an entry.
 
@@ -78,7 +77,7 @@ async def old_voters_alone_decide_nothing(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 3, [[n2, n3]], [n4, n2])
 
 
-@case("J-82", *QUORUM_RULES, level=Level.RAFT, takes=5)
+@case("J-82", *QUORUM_RULES, takes=5)
 async def new_voters_alone_decide_nothing(env: CaseEnv) -> None:
     """In a joint configuration, the new voters alone can neither elect a leader nor commit an entry.
 
@@ -92,7 +91,7 @@ async def new_voters_alone_decide_nothing(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 2, [[n4, n5]], [n2, n4])
 
 
-@case("J-83", *QUORUM_RULES, level=Level.RAFT, takes=5)
+@case("J-83", *QUORUM_RULES, takes=5)
 async def outgoing_server_is_no_new_voter(env: CaseEnv) -> None:
     """A server that is only among the old voters does not count itself among the new ones.
 
@@ -106,7 +105,7 @@ async def outgoing_server_is_no_new_voter(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 2, [[n2, n4]], [n3, n4])
 
 
-@case("J-84", *QUORUM_RULES, level=Level.RAFT, takes=5)
+@case("J-84", *QUORUM_RULES, takes=5)
 async def incoming_server_is_no_old_voter(env: CaseEnv) -> None:
     """A server that is only among the new voters does not count itself among the old ones.
 
@@ -126,7 +125,7 @@ async def incoming_server_is_no_old_voter(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 4, [[n2, n5]], [n3, n2])
 
 
-@case("J-85", *QUORUM_RULES, "MEMBERS-2", level=Level.RAFT, takes=5)
+@case("J-85", *QUORUM_RULES, "MEMBERS-2", takes=5)
 async def only_voters_count_after_a_change(env: CaseEnv) -> None:
     """After a change, a quorum is more than half of the new voters. Removed servers and learners do not count.
 
@@ -146,7 +145,7 @@ async def only_voters_count_after_a_change(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 3, [[n2, n3, n6, n7]], [n4, n2])
 
 
-@case("J-86", "MEMBERS-3", "VOTE-6", level=Level.RAFT)
+@case("J-86", "MEMBERS-3", "VOTE-6")
 async def removed_candidate_does_not_count_itself(env: CaseEnv) -> None:
     """A server that campaigns although its configuration has removed it does not count its own vote.
 
@@ -168,7 +167,7 @@ async def removed_candidate_does_not_count_itself(env: CaseEnv) -> None:
     await hold_elections(scripted, [[n2]])
 
 
-@case("J-87", "MEMBERS-2", *QUORUM_RULES, level=Level.RAFT, takes=6)
+@case("J-87", "MEMBERS-2", *QUORUM_RULES, takes=6)
 async def truncation_restores_the_previous_quorum(env: CaseEnv) -> None:
     """When a command replaces the last configuration entry, the configuration before it decides again.
 
@@ -185,7 +184,7 @@ async def truncation_restores_the_previous_quorum(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 3, [[n4, n5], [n2, n3]], [n2, n4])
 
 
-@case("J-88", "MEMBERS-2", "SNAP-6", *QUORUM_RULES, level=Level.RAFT, capabilities=CAPS, takes=6)
+@case("J-88", "MEMBERS-2", "SNAP-6", *QUORUM_RULES, capabilities=CAPS, takes=6)
 async def installed_snapshot_brings_its_configuration(env: CaseEnv) -> None:
     """A snapshot that replaces the log also replaces every configuration in it.
 
@@ -202,9 +201,7 @@ async def installed_snapshot_brings_its_configuration(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 3, [[n2, n3], [n4, n5]], [n4, n2])
 
 
-@case(
-    "J-89", "MEMBERS-2", "SNAP-5", "SNAP-9", *QUORUM_RULES, level=Level.RAFT, capabilities=INSPECTION, takes=5
-)
+@case("J-89", "MEMBERS-2", "SNAP-5", "SNAP-9", *QUORUM_RULES, capabilities=INSPECTION, takes=5)
 async def configuration_after_a_snapshot_stays_in_force(env: CaseEnv) -> None:
     """A configuration entry stays in force when a snapshot covers only earlier entries.
 
@@ -225,7 +222,7 @@ async def configuration_after_a_snapshot_stays_in_force(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 4, [[n2, n3]], [n4, n2])
 
 
-@case("J-92", "MEMBERS-2", "SNAP-9", *QUORUM_RULES, level=Level.RAFT, capabilities=INSPECTION, takes=6)
+@case("J-92", "MEMBERS-2", "SNAP-9", *QUORUM_RULES, capabilities=INSPECTION, takes=6)
 async def own_snapshot_has_the_configuration_of_its_index(env: CaseEnv) -> None:
     """A server's own snapshot holds the configuration at its last index, and not an earlier or a later one.
 
@@ -245,7 +242,7 @@ async def own_snapshot_has_the_configuration_of_its_index(env: CaseEnv) -> None:
     await _expect_quorums(scripted, 3, [[n2, n3], [n4, n5]], [n4, n2])
 
 
-@case("J-93", "MEMBERS-2", "SNAP-8", "SNAP-9", level=Level.RAFT, capabilities=INSPECTION)
+@case("J-93", "MEMBERS-2", "SNAP-8", "SNAP-9", capabilities=INSPECTION)
 async def sent_snapshot_has_the_configuration_of_its_index(env: CaseEnv) -> None:
     """A leader sends a snapshot with the configuration and the term at its last index.
 
@@ -270,7 +267,7 @@ async def sent_snapshot_has_the_configuration_of_its_index(env: CaseEnv) -> None
             raise request.failure(f"the configuration of entry 2, {wanted}", f"{got}", "configuration")
 
 
-@case("J-94", "MEMBERS-2", "SNAP-9", *QUORUM_RULES, level=Level.RAFT, capabilities=INSPECTION, takes=5)
+@case("J-94", "MEMBERS-2", "SNAP-9", *QUORUM_RULES, capabilities=INSPECTION, takes=5)
 async def configuration_passes_from_snapshot_to_snapshot(env: CaseEnv) -> None:
     """A server's own snapshot keeps the configuration of the previous one if the log has no later one.
 
@@ -287,3 +284,30 @@ async def configuration_passes_from_snapshot_to_snapshot(env: CaseEnv) -> None:
     await scripted.applied(4)
     await compact(await scripted.client())
     await _expect_quorums(scripted, 4, [[n2, n3]], [n4])
+
+
+@case("J-96", "VOTE-2", "PERSIST-1", "MEMBERS-2", capabilities=("members",))
+async def server_without_a_vote_votes_once(env: CaseEnv) -> None:
+    """A learner or a removed server grants at most one vote in a term, even across a restart.
+
+    given: n1's configuration makes it a learner, or does not name it
+    when: n2 and n3 ask for its vote in the same term, with later entries. n1 restarts, and n3 asks again
+    expect: not both get the vote
+    why: the later entries may make n1 a voter again, and both candidates would count it
+    """
+    scripted, n2, n3 = await follow_n2(env, commit=1)
+    prev = (1, 1)
+    for learners in ("n1", ""):
+        term = scripted.term
+        joint = [scripted.configuration("n2 n3", outgoing="n1 n2 n3", learners=learners)] * (prev == (1, 1))
+        log = [*joint, scripted.configuration("n2 n3", learners=learners)]
+        await scripted.replicate(n2, prev, log, commit=prev[0] + len(joint))
+        prev = (prev[0] + len(log), term)
+        scripted.term += 1
+        first, second = (peer.request_vote(term + 1, (9, term), scripted.members) for peer in (n2, n3))
+        has_voted = (await n2.ask(first))["vote_granted"]
+        for restarts in (False, True) if has_voted else ():
+            if restarts:
+                await scripted.restart()
+            with blaming("VOTE-2"):
+                (await n3.ask(second)).expect(vote_granted=False)

@@ -13,7 +13,6 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import has_io_uring
 from conformance.harness.node.power_cut import complete, moment, power_cuts, restore, tracing
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
-from conformance.levels import Level
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.trace.record import Marked
 
@@ -30,7 +29,6 @@ SNAPSHOT_TERM: Final = 2
     "SNAP-4",
     "SNAP-6",
     "PERSIST-7",
-    level=Level.RAFT,
     layer=Layer.DISK,
     harm=Harm.DURABILITY,
     capabilities=INSPECTION,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from conformance.case import Harm, Layer, case
 from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.env import CaseEnv
-from conformance.levels import Level
 from conformance.outcome import ExpectationFailed
 
 
@@ -29,7 +28,7 @@ async def sigterm_under_load(env: CaseEnv) -> None:
         await clients.progress(10)
 
 
-@case("P-23", "PERSIST-1", "PERSIST-2", level=Level.RAFT, layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=180)
+@case("P-23", "PERSIST-1", "PERSIST-2", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=180)
 async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
     """Nodes keep their votes and acknowledged entries across repeated crashes.
 

@@ -27,7 +27,7 @@ from conformance.outcome import ExpectationFailed, Skip
 from conformance.wire.message import Entry, message
 
 
-@case("P-31", "HELLO-11", "PERSIST-1", harm=Harm.DURABILITY)
+@case("P-31", "HELLO-11", "PERSIST-1", harm=Harm.DURABILITY, stricter="damaged disk")
 async def announced_revisions_survive(env: CaseEnv) -> None:
     """A node remembers the revisions of its peers after `kill -9`.
 
@@ -54,7 +54,8 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
     await n2.dial(scripted.node.address, "n1")
 
 
-@case("P-70", "HELLO-10", "HELLO-11", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=120)
+@case("P-70", "HELLO-10", "HELLO-11", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=120,
+      stricter="damaged disk")  # fmt: skip
 async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
     """A node still knows its own boots, and the revisions of its peers, after it has compacted a long log.
 
@@ -121,7 +122,7 @@ def last_revision(hello: Received, boot: bytes) -> int | None:
     return None
 
 
-@case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3)
+@case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3, stricter="damaged disk")
 async def revision_increases_with_each_boot(env: CaseEnv) -> None:
     """A node starts with a higher revision than it ever announced, and a boot list consistent with that.
 
@@ -153,7 +154,8 @@ async def revision_increases_with_each_boot(env: CaseEnv) -> None:
         before = now
 
 
-@case("P-30", "HELLO-10", "HELLO-11", "ERROR-3", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120)
+@case("P-30", "HELLO-10", "HELLO-11", "ERROR-3", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120,
+      stricter="damaged disk")  # fmt: skip
 async def restored_backup_is_detectable(env: CaseEnv) -> None:
     """A node's hello reveals that its data directory is stale, and the node keeps running when rejected.
 

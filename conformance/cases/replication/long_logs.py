@@ -1,15 +1,21 @@
-"""Conformance cases in which a live cluster replicates a long log or large entries to a follower."""
+"""Conformance cases for long logs and large entries."""
 
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 
 from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES, BATCH_BYTES_MAX
 from conformance.case import Harm, Layer, case
 from conformance.cases.common.long_logs import NIGHTLY, put_many
+from conformance.cases.common.membership import ALL_ENTRIES
+from conformance.cases.common.snapshots import expect_values, last_of
+from conformance.cases.common.steps import expect_kv, follow_n2, wait_for_leadership
 from conformance.harness.env import CaseEnv
+from conformance.harness.peer.scripted_cluster import command
 from conformance.levels import Level
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, blaming
+from conformance.wire.message import Entry
 
 
 @case("R-27", "COMMIT-3", layer=Layer.LIVE, capabilities=("introspect",), seconds=120)
@@ -31,6 +37,49 @@ async def all_nodes_apply_the_same_entries(env: CaseEnv) -> None:
         for _ in range(5):
             await cluster.record_digests()
     await cluster.expect_consistent(clients)
+
+
+@case("R-74", "COMMIT-3", "LEADER-3", "PERSIST-1", takes=4)
+async def long_backlog_is_applied_and_sent_whole(env: CaseEnv) -> None:
+    """A server applies and sends every entry of a long backlog, whatever their kinds, terms and sizes.
+
+    given: n1 has 2,100 entries of three terms: increments, no-ops, and three commands of 400,000 bytes
+    when: n2 commits them all at once. n1 restarts and is elected, and n3 reports that it has only entry 1
+    expect: the count includes each increment once. If n1 follows n3's hint, it sends n3 exactly its own log
+    why: code that works in pages or batches can skip or repeat the entries at their edges
+    """
+    log = [Entry(1 + at // 700, "command", command("incr", "n", value=1)) for at in range(2100)]
+    for at in (0, 700, 1400):
+        log[at] = Entry(log[at].term, "noop", b"")
+    for at in (1500, 1502, 1504):
+        log[at] = Entry(3, "command", command(value="x" * 400_000))
+    count = len(log) - 6
+    scripted, n2, n3 = await follow_n2(env)
+    for at, end in pairwise((0, 700, 1400, 1503, len(log))):
+        scripted.term = log[at].term
+        await scripted.replicate(n2, last_of(log[:at]) if at else (1, 1), log[at:end])
+    await scripted.replicate(n2, last_of(log), [], commit=len(log) + 1)
+    if env.settings.expects("introspect"):
+        await expect_values(scripted, len(log) + 1, n=count, k="x" * 400_000)
+    n2.stored = ALL_ENTRIES
+    await scripted.make_leader(n2, election_ms=1000)
+    client = await scripted.client()
+    await wait_for_leadership(client)
+    await expect_kv(client, count + 1, "incr", "n", value=1)
+    n3.stored = 1
+    n3.requests.skip()
+    rejections = 0
+    while n3.stored <= len(log) and rejections < 5:  # Without hints, a leader would need 2,100 rejections.
+        request = await n3.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+        if request.kind == "INSTALL_SNAPSHOT_REQ":
+            break
+        prev = request["prev_log_index"]
+        rejections += prev > n3.stored
+        own = [scripted.first_entry, *log][prev : prev + len(request["entries"])]
+        if [*request["entries"]][: len(own)] != own:
+            with blaming("LEADER-3"):
+                raise request.failure(f"the entries that n1 has after index {prev}", "others", "entries")
+        n3.follow(request)
 
 
 @case("R-30", "LEADER-1", level=Level.STRICT, layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
@@ -56,7 +105,7 @@ async def entries_are_sent_about_once(env: CaseEnv) -> None:
             raise ExpectationFailed(f"less than 1,000,000 bytes of entries to {name}", f"{size:,}")
 
 
-@case("R-31", "LEADER-8", "APPEND-4", layer=Layer.LIVE, seconds=180)
+@case("R-31", "LEADER-8", "APPEND-4", layer=Layer.LIVE, harm=Harm.PROTOCOL, seconds=180)
 async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     """A follower that is far behind catches up through requests that respect the size limit.
 
@@ -68,7 +117,7 @@ async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     await _expect_catch_up(env, 1_000, 4_000)
 
 
-@case("R-39", "LEADER-8", "APPEND-4", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
+@case("R-39", "LEADER-8", "APPEND-4", layer=Layer.LIVE, tags=NIGHTLY, seconds=900, harm=Harm.PROTOCOL)
 async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     """A follower that is 50,000 entries behind catches up through requests that respect the size limit.
 

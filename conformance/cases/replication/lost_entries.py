@@ -25,7 +25,7 @@ async def expect_lost_log_detected(scripted: ScriptedCluster, peer: Peer) -> Non
     )
 
 
-@case("R-51", "LEADER-10", harm=Harm.DURABILITY)
+@case("R-51", "LEADER-10", harm=Harm.DURABILITY, stricter="damaged disk")
 async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     """A member that lost entries which it had acknowledged to this leader is refused and not counted.
 
@@ -55,7 +55,7 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     await client.connection.receive("ASK_RES")
 
 
-@case("R-59", "LEADER-10", "LEADER-7", harm=Harm.DURABILITY)
+@case("R-59", "LEADER-10", "LEADER-7", harm=Harm.DURABILITY, stricter="damaged disk")
 async def follower_is_excluded_again(env: CaseEnv) -> None:
     """A member that lost its log is excluded again after its next restart.
 
@@ -70,7 +70,7 @@ async def follower_is_excluded_again(env: CaseEnv) -> None:
         await expect_lost_log_detected(scripted, n2)
 
 
-@case("R-60", "LEADER-7", "COMMIT-1", harm=Harm.DURABILITY)
+@case("R-60", "LEADER-7", "COMMIT-1", harm=Harm.DURABILITY, stricter="damaged disk")
 async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
     """A restarted follower's earlier acknowledgments do not count until it confirms them.
 

@@ -107,7 +107,7 @@ async def declared_element_counts_allocate_no_memory(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-@case("X-04", "PAYLOAD-2", "PAYLOAD-3", "PAYLOAD-4", "ERROR-3", harm=Harm.SAFETY)
+@case("X-04", "PAYLOAD-2", "PAYLOAD-3", "PAYLOAD-4", "ERROR-3", harm=Harm.SAFETY, stricter="impossible message")
 async def extension_values_are_not_fields(env: CaseEnv) -> None:
     """An extension value in a field of a request is BAD_PAYLOAD, even if it stands for a valid value.
 
@@ -133,7 +133,7 @@ async def extension_values_are_not_fields(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-@case("X-05", "PAYLOAD-3", "TERM-1", "VOTE-2", "APPEND-2", harm=Harm.SAFETY)
+@case("X-05", "PAYLOAD-3", "TERM-1", "VOTE-2", "APPEND-2", harm=Harm.SAFETY, stricter="impossible message")
 async def largest_numbers_are_valid(env: CaseEnv) -> None:
     """Terms and indexes up to 2^63-1 work like all others.
 
@@ -180,7 +180,7 @@ async def payloads_without_a_map_are_refused(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-@case("X-07", "TERM-3", "VOTE-6", "ERROR-3", harm=Harm.SAFETY)
+@case("X-07", "TERM-3", "VOTE-6", "ERROR-3", harm=Harm.SAFETY, stricter="impossible message")
 async def unexpected_responses_change_nothing(env: CaseEnv) -> None:
     """Unsolicited Raft responses have no effect.
 

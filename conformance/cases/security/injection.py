@@ -113,7 +113,7 @@ async def unknown_extension_codes_are_refused(env: CaseEnv) -> None:
         (await client.connection.receive("ASK_RES", id=id)).expect(code="BAD_MESSAGE")
 
 
-@case("T-07", "HELLO-4", harm=Harm.SAFETY)
+@case("T-07", "HELLO-4", harm=Harm.SAFETY, stricter="identity")
 async def other_clusters_raft_frames_are_ignored(env: CaseEnv) -> None:
     """A node ignores Raft frames from another cluster, even if the sender has a member's ids.
 

@@ -191,7 +191,7 @@ def foreign_log() -> list[Entry]:
     return [Entry(1, "command", data) for data in FOREIGN]
 
 
-@case("K-06", "KV-4", "COMMIT-3", "ERROR-3", harm=Harm.SAFETY)
+@case("K-06", "KV-4", "COMMIT-3", "ERROR-3", harm=Harm.SAFETY, stricter="state machine")
 async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
     """A node applies commands written by any implementation, and invalid commands change nothing.
 
@@ -211,7 +211,7 @@ async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
         await expect_kv(client, value, "get", key)
 
 
-@case("K-07", "KV-4", "KV-1", "LEADER-2", harm=Harm.SAFETY)
+@case("K-07", "KV-4", "KV-1", "LEADER-2", harm=Harm.SAFETY, stricter="state machine")
 async def appended_commands_are_portable(env: CaseEnv) -> None:
     """`$kv` logs each command as a map of the request's fields, which every implementation can read.
 

@@ -109,7 +109,7 @@ def _row(index: int, entry: Entry) -> tuple[int, int, str]:
     return index, entry.term, sha256(entry.kind.encode() + b"\0" + entry.data).hexdigest()
 
 
-@case("K-12", "KV-3", "KV-5", harm=Harm.SAFETY, capabilities=("introspect",))
+@case("K-12", "KV-3", "KV-5", harm=Harm.SAFETY, capabilities=("introspect",), stricter="state machine")
 async def digest_is_of_the_sorted_pairs(env: CaseEnv) -> None:
     """`$raft digest` returns the SHA-256 of the array of all pairs, sorted by the UTF-8 bytes of their keys.
 
@@ -130,7 +130,8 @@ async def digest_is_of_the_sorted_pairs(env: CaseEnv) -> None:
     await expect_digest(client, state, answer["index"])
 
 
-@case("K-13", "KV-3", "KV-2", "KV-5", "SNAP-9", harm=Harm.SAFETY, capabilities=("introspect", "snapshot"))
+@case("K-13", "KV-3", "KV-2", "KV-5", "SNAP-9", harm=Harm.SAFETY, capabilities=("introspect",
+      "snapshot"), stricter="state machine")  # fmt: skip
 async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
     """`$raft snapshot` compacts the log up to the last applied entry, and the state survives a restart.
 
@@ -163,7 +164,9 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
         await expect_kv(client, value, "get", key)
 
 
-@case("K-14", "KV-4", "KV-5", "COMMIT-3", harm=Harm.SAFETY, capabilities=("introspect",))
+@case(
+    "K-14", "KV-4", "KV-5", "COMMIT-3", harm=Harm.SAFETY, capabilities=("introspect",), stricter="state machine"
+)
 async def other_implementations_commands_give_the_same_digest(env: CaseEnv) -> None:
     """After the same entries, all nodes have the same digest, whichever implementation appended them.
 
@@ -183,7 +186,8 @@ async def other_implementations_commands_give_the_same_digest(env: CaseEnv) -> N
     await expect_digest(client, FOREIGN_STATE, 1 + len(log))
 
 
-@case("K-15", "KV-5", "SNAP-8", "FORM-6", harm=Harm.SAFETY, capabilities=("introspect", "snapshot"))
+@case("K-15", "KV-5", "SNAP-8", "FORM-6", harm=Harm.SAFETY, capabilities=("introspect", "snapshot"),
+      stricter="state machine")  # fmt: skip
 async def sent_snapshot_has_the_sorted_pairs(env: CaseEnv) -> None:
     """A leader sends its snapshot in the form of KV-5, as an array of the sorted pairs.
 

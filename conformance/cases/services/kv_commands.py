@@ -15,7 +15,7 @@ INTEGER_MAX = 2**64 - 1
 INTEGER_MIN = -(2**63)
 
 
-@case("K-20", "KV-6", harm=Harm.SAFETY)
+@case("K-20", "KV-6", harm=Harm.SAFETY, stricter="state machine")
 async def cas_compares_kind_and_value(env: CaseEnv) -> None:
     """The `cas` operation compares both type and value, and nil also matches a missing key.
 
@@ -49,7 +49,7 @@ async def cas_compares_kind_and_value(env: CaseEnv) -> None:
     await expect_kv(client, None, "get", "not there either")
 
 
-@case("K-21", "KV-6", harm=Harm.SAFETY)
+@case("K-21", "KV-6", harm=Harm.SAFETY, stricter="state machine")
 async def incr_adds_exactly(env: CaseEnv) -> None:
     """The `incr` operation returns an integer for two integers, otherwise a float, and rejects invalid sums.
 
@@ -83,7 +83,7 @@ async def incr_adds_exactly(env: CaseEnv) -> None:
     await expect_kv(client, 7, "incr", "not there", value=7)
 
 
-@case("K-22", "KV-6", harm=Harm.SAFETY)
+@case("K-22", "KV-6", harm=Harm.SAFETY, stricter="state machine")
 async def lengths_count_code_points(env: CaseEnv) -> None:
     """The `append` operation returns the new length in code points. `delete` returns true for a nil value.
 
@@ -108,7 +108,7 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
     await expect_kv(client, None, "get", "nan")
 
 
-@case("K-23", "KV-4", harm=Harm.SAFETY)
+@case("K-23", "KV-4", harm=Harm.SAFETY, stricter="state machine")
 async def node_exits_on_undecodable_command(env: CaseEnv) -> None:
     """A node exits rather than apply a command that is not valid msgpack.
 

@@ -54,7 +54,7 @@ from conformance.wire.message import Entry
 from conformance.wire.value import value_in
 
 
-@case("S-15", "SNAP-9", "SNAP-4", "PERSIST-1", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION)
+@case("S-15", "SNAP-9", "SNAP-4", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION)
 async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     """A server keeps the newer snapshot if it installs one while still saving an older one of its own.
 
@@ -113,7 +113,7 @@ def _check_snapshot(scripted: ScriptedCluster, chunk: Received, data: bytes) -> 
         )
 
 
-@case("S-76", "SNAP-8", "SNAP-9", "COMMIT-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-76", "SNAP-8", "SNAP-9", "COMMIT-1", capabilities=INSPECTION)
 async def installed_snapshot_acknowledges_no_later_entry(env: CaseEnv) -> None:
     """A leader's snapshot holds only the entries up to its index, and a follower that has it has no later one.
 
@@ -144,7 +144,7 @@ async def installed_snapshot_acknowledges_no_later_entry(env: CaseEnv) -> None:
     await wait_for_leader_commit(n3, 7)
 
 
-@case("S-77", "SNAP-6", "TERM-1", "COMMIT-3", "COMMIT-4", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-77", "SNAP-6", "TERM-1", "COMMIT-3", "COMMIT-4", capabilities=INSPECTION)
 async def leader_installs_the_snapshot_of_its_successor(env: CaseEnv) -> None:
     """A leader that receives a later leader's snapshot follows it, and tells its clients nothing false.
 

@@ -25,7 +25,7 @@ from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 
 
-@case("S-01", "SNAP-1", "TERM-2", "PERSIST-1", level=Level.RAFT, capabilities=CAPS)
+@case("S-01", "SNAP-1", "TERM-2", "PERSIST-1", capabilities=CAPS)
 async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     """A snapshot from the leader of an older term has no effect.
 
@@ -45,7 +45,7 @@ async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     (await n2.ask(snapshot_chunk(scripted, n2, (12, 5), offset=4))).expect(installed=True)
 
 
-@case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", capabilities=INSPECTION)
 async def snapshot_replaces_an_empty_state(env: CaseEnv) -> None:
     """A follower that is far behind gets the state of the snapshot, and then the entries after it.
 
@@ -81,7 +81,7 @@ async def snapshot_is_installed_or_declined(env: CaseEnv) -> None:
         await scripted.replicate(n2, (2, 1), entries(1, first=3))
 
 
-@case("S-03", "SNAP-7", capabilities=INSPECTION)
+@case("S-03", "SNAP-7", capabilities=INSPECTION, stricter="impossible message")
 async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     """A snapshot that ends at or before the commit index changes nothing.
 
@@ -105,7 +105,7 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
         await (await scripted.client()).raft("snapshot")
 
 
-@case("S-04", "SNAP-5", "APPEND-2", "PERSIST-1", level=Level.RAFT, capabilities=CAPS)
+@case("S-04", "SNAP-5", "APPEND-2", "PERSIST-1", capabilities=CAPS)
 async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     """A follower whose log contains the snapshot's last entry keeps the entries after it.
 
@@ -121,7 +121,7 @@ async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     await expect_entry(scripted, n2, (6, 2))
 
 
-@case("S-05", "SNAP-6", "APPEND-2", level=Level.RAFT, capabilities=CAPS)
+@case("S-05", "SNAP-6", "APPEND-2", capabilities=CAPS)
 async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     """A follower discards its entire log if it conflicts with the snapshot's last entry.
 
@@ -142,7 +142,7 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     await scripted.replicate(n3, (4, 2), entries(2, first=5))
 
 
-@case("S-06", "SNAP-2", "SNAP-4", "APPEND-2", level=Level.RAFT, capabilities=CAPS)
+@case("S-06", "SNAP-2", "SNAP-4", "APPEND-2", capabilities=CAPS)
 async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
     """A follower assembles chunks by offset, and installs the snapshot only after the last one.
 
@@ -183,7 +183,7 @@ async def received_chunks_are_kept(env: CaseEnv) -> None:
     (await n3.ask(rest)).expect(installed=True, last_included_index=9)
 
 
-@case("S-08", "SNAP-3", "SNAP-6", harm=Harm.DURABILITY, capabilities=INSPECTION)
+@case("S-08", "SNAP-3", "SNAP-6", harm=Harm.DURABILITY, capabilities=INSPECTION, stricter="damaged message")
 async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
     """A snapshot with a wrong checksum or size is discarded, and the next one is accepted.
 
@@ -208,7 +208,7 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
     await expect_values(scripted, 9, a=1, b="two")
 
 
-@case("S-16", "SNAP-10", harm=Harm.PROTOCOL, capabilities=CAPS)
+@case("S-16", "SNAP-10", harm=Harm.PROTOCOL, capabilities=CAPS, stricter="impossible message")
 async def snapshot_of_a_later_term_is_refused(env: CaseEnv) -> None:
     """A snapshot whose last term is above the term of the request is BAD_PAYLOAD.
 
@@ -225,7 +225,7 @@ async def snapshot_of_a_later_term_is_refused(env: CaseEnv) -> None:
     await scripted.replicate(n2, (1, 1), entries(1))
 
 
-@case("S-56", "FORM-8", "TERM-2", capabilities=CAPS)
+@case("S-56", "FORM-8", "TERM-2", capabilities=CAPS, stricter="identity")
 async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
     """A member refuses a snapshot with a different cluster id or a different origin.
 
@@ -243,7 +243,7 @@ async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
     await scripted.replicate(n2, (1, 1), entries(1))
 
 
-@case("S-59", "FORM-13", "MEMBERS-2", "MEMBERS-5", "TERM-2", capabilities=CAPS)
+@case("S-59", "FORM-13", "MEMBERS-2", "MEMBERS-5", "TERM-2", capabilities=CAPS, stricter="formation")
 async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     """A fresh server accepts an existing cluster's snapshot unless it is listed there as a founder.
 
@@ -268,9 +268,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     await n3.requests.receive("PRE_VOTE_REQUEST", last_log_index=9)
 
 
-@case(
-    "S-17", "SNAP-4", "PERSIST-1", "COMMIT-3", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION
-)
+@case("S-17", "SNAP-4", "PERSIST-1", "COMMIT-3", harm=Harm.DURABILITY, capabilities=INSPECTION)
 async def installed_snapshot_survives(env: CaseEnv) -> None:
     """An installed snapshot and the entries after it survive `kill -9`.
 
@@ -289,9 +287,7 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
         await expect_values(scripted, 21, a=1, b="two", c=3)
 
 
-@case(
-    "S-72", "PERSIST-1", "VOTE-2", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90
-)
+@case("S-72", "PERSIST-1", "VOTE-2", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90)
 async def vote_survives_compaction(env: CaseEnv) -> None:
     """A vote survives the compaction of a long log written after it.
 
@@ -315,7 +311,7 @@ async def vote_survives_compaction(env: CaseEnv) -> None:
     (await n2.ask(n2.request_vote(2, (42, 2), scripted.members))).expect(term=2, vote_granted=False)
 
 
-@case("S-58", "APPEND-10", capabilities=CAPS)
+@case("S-58", "APPEND-10", capabilities=CAPS, stricter="impossible message")
 async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
     """A follower refuses a snapshot from a second leader of the same term.
 
@@ -329,7 +325,7 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
     await scripted.replicate(n2, (1, 1), entries(1))
 
 
-@case("S-50", "SNAP-11", harm=Harm.PROTOCOL, capabilities=CAPS)
+@case("S-50", "SNAP-11", harm=Harm.PROTOCOL, capabilities=CAPS, stricter="size limit")
 async def impossible_snapshots_are_refused(env: CaseEnv) -> None:
     """A snapshot at index 0 and an oversized chunk are BAD_PAYLOAD; a chunk exactly at the limit is valid.
 
@@ -350,7 +346,7 @@ async def impossible_snapshots_are_refused(env: CaseEnv) -> None:
     await install_snapshot(scripted, n2, (9, 1), fitting)
 
 
-@case("S-71", "PEER-20", capabilities=("snapshot",))
+@case("S-71", "PEER-20", capabilities=("snapshot",), stricter="identity")
 async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
     """A server that learns its cluster id from a snapshot announces it before its first request.
 

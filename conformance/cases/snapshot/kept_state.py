@@ -27,7 +27,6 @@ from conformance.cases.common.steps import INSPECTION, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
-from conformance.levels import Level
 from conformance.outcome import blaming
 from conformance.wire.message import Entry, Message
 
@@ -70,7 +69,7 @@ async def _expect_vote_and_log(scripted: ScriptedCluster, rival: Peer, last: tup
     await expect_entry(scripted, rival, last)
 
 
-@case("S-78", "SNAP-9", "VOTE-2", "VOTE-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-78", "SNAP-9", "VOTE-2", "VOTE-3", "PERSIST-1", capabilities=INSPECTION)
 async def compaction_keeps_the_vote_and_the_last_entry(env: CaseEnv) -> None:
     """A server that compacts its log keeps its vote, and the index and term of its last entry.
 
@@ -94,7 +93,7 @@ async def compaction_keeps_the_vote_and_the_last_entry(env: CaseEnv) -> None:
         await _expect_vote_and_log(scripted, n2, (last, 2))
 
 
-@case("S-79", "SNAP-6", "SNAP-4", "VOTE-2", "VOTE-3", "PERSIST-1", level=Level.RAFT, capabilities=CAPS)
+@case("S-79", "SNAP-6", "SNAP-4", "VOTE-2", "VOTE-3", "PERSIST-1", capabilities=CAPS)
 async def installation_keeps_the_vote_and_sets_the_last_entry(env: CaseEnv) -> None:
     """A server that installs a snapshot keeps its vote, and compares logs with the snapshot's last entry.
 
@@ -113,7 +112,7 @@ async def installation_keeps_the_vote_and_sets_the_last_entry(env: CaseEnv) -> N
         await _expect_vote_and_log(scripted, n2, last)
 
 
-@case("S-80", "SNAP-1", "TERM-1", "TERM-4", level=Level.RAFT, harm=Harm.DURABILITY, capabilities=CAPS)
+@case("S-80", "SNAP-1", "TERM-1", "TERM-4", harm=Harm.DURABILITY, capabilities=CAPS)
 async def term_of_a_snapshot_request_is_stored(env: CaseEnv) -> None:
     """A server stores the higher term of an InstallSnapshot request before it answers, whatever the snapshot.
 
@@ -136,9 +135,7 @@ async def term_of_a_snapshot_request_is_stored(env: CaseEnv) -> None:
         response.expect(success=False)
 
 
-@case(
-    "S-81", "SNAP-9", "APPEND-2", "APPEND-4", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION
-)
+@case("S-81", "SNAP-9", "APPEND-2", "APPEND-4", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def entries_that_overlap_a_snapshot_keep_their_indexes(env: CaseEnv) -> None:
     """An AppendEntries request that begins inside the snapshot neither moves nor removes later entries.
 
@@ -175,7 +172,7 @@ async def entries_that_overlap_a_snapshot_keep_their_indexes(env: CaseEnv) -> No
         await commit_and_expect_state(scripted, leader, log)
 
 
-@case("S-82", "SNAP-7", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-82", "SNAP-7", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def repeated_snapshot_changes_nothing(env: CaseEnv) -> None:
     """A snapshot that arrives again, or an older one, changes neither the later entries nor the state.
 
@@ -212,7 +209,7 @@ async def repeated_snapshot_changes_nothing(env: CaseEnv) -> None:
     await commit_and_expect_state(scripted, n2, log)
 
 
-@case("S-83", "SNAP-5", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-83", "SNAP-5", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def snapshot_of_a_prefix_commits_only_that_prefix(env: CaseEnv) -> None:
     """A follower whose log contains the snapshot's last entry applies every entry up to it, and none after it.
 
@@ -239,7 +236,7 @@ async def snapshot_of_a_prefix_commits_only_that_prefix(env: CaseEnv) -> None:
     await commit_and_expect_state(scripted, n3, log)
 
 
-@case("S-84", "SNAP-6", "APPEND-2", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-84", "SNAP-6", "APPEND-2", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def snapshot_replaces_the_whole_state(env: CaseEnv) -> None:
     """An installed snapshot replaces the state machine, so that deleted keys and discarded entries are gone.
 
@@ -270,7 +267,7 @@ async def snapshot_replaces_the_whole_state(env: CaseEnv) -> None:
     await commit_and_expect_state(scripted, n3, log)
 
 
-@case("S-85", "SNAP-2", "APPEND-2", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-85", "SNAP-2", "APPEND-2", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def unfinished_snapshot_changes_nothing(env: CaseEnv) -> None:
     """The chunks of a snapshot that is never finished change neither the log nor the state.
 
@@ -300,7 +297,7 @@ async def unfinished_snapshot_changes_nothing(env: CaseEnv) -> None:
     await expect_unchanged(n3)
 
 
-@case("S-86", "SNAP-2", "SNAP-4", "COMMIT-3", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-86", "SNAP-2", "SNAP-4", "COMMIT-3", capabilities=INSPECTION)
 async def chunks_are_not_mixed_up(env: CaseEnv) -> None:
     """A follower does not build a state from chunks of two snapshots, or from repeated or missing chunks.
 
@@ -326,7 +323,7 @@ async def chunks_are_not_mixed_up(env: CaseEnv) -> None:
     await commit_and_expect_state(scripted, n2, log)
 
 
-@case("S-87", "SNAP-9", "COMMIT-3", "PERSIST-1", level=Level.RAFT, capabilities=INSPECTION)
+@case("S-87", "SNAP-9", "COMMIT-3", "PERSIST-1", capabilities=INSPECTION)
 async def snapshot_has_the_state_of_its_index(env: CaseEnv) -> None:
     """A server's own snapshot holds exactly the entries up to its index, even if it is taken between two steps.
 
@@ -360,3 +357,25 @@ async def snapshot_has_the_state_of_its_index(env: CaseEnv) -> None:
     await scripted.restart()
     await expect_no_entry(scripted, n3, (13, 1))
     await commit_and_expect_state(scripted, n3, log)
+
+
+@case("S-88", "SNAP-6", "COMMIT-3", capabilities=INSPECTION)
+async def requests_overlap_a_restore(env: CaseEnv) -> None:
+    """A snapshot that is loaded in the background undoes neither later entries nor a later snapshot.
+
+    given: n1 follows n2
+    when: n2 sends a snapshot, and commits two more entries as soon as n1 confirms it. Then it sends two
+        snapshots in a row
+    expect: the state after the last of them, and still that state half a second later
+    why: a restore that ends late overwrites what was applied in the meantime
+    """
+    scripted, n2, _ = await follow_n2(env)
+    client = await scripted.client()
+    log = appends(*[1] * 9)
+    await install_snapshot(scripted, n2, last_of(log[:3]), snapshot_of(log[:3]))
+    await scripted.replicate(n2, last_of(log[:3]), log[3:5], commit=6)
+    for ends in ((), (7, 9)):
+        for end in ends:
+            await install_snapshot(scripted, n2, last_of(log[:end]), snapshot_of(log[:end]))
+        await client.sleep(env.scaled(0.5))
+        await commit_and_expect_state(scripted, n2, log[: max(ends, default=5)])

@@ -67,7 +67,8 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
         )
 
 
-@case("S-11", "SNAP-8", "SNAP-2", layer=Layer.LIVE, capabilities=INSPECTION, tags=NIGHTLY, seconds=900)
+@case("S-11", "SNAP-8", "SNAP-2", layer=Layer.LIVE, capabilities=INSPECTION, tags=NIGHTLY, seconds=900,
+      harm=Harm.LIVENESS)  # fmt: skip
 async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
     """A leader sends a snapshot of 64 MiB in chunks with heartbeats between them, so that no election begins.
 

@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 import signal
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Collection, Mapping
 from pathlib import Path
 from typing import Final, Self
 
@@ -192,9 +192,9 @@ def files(folder: str | Path) -> list[Path]:
 def torn(old: bytes, new: bytes, undone: int) -> bytes:
     """Return a file's content after a write that changed it from `old` to `new` was only partly completed.
 
-    `undone` is the number of changed bytes to revert, counting from the end. Two values are special: 0 reverts
-    the whole write, and `SECTOR` reverts the part in its last sector. Space that the write preallocated
-    remains.
+    `undone` is the number of changed bytes to revert, counting from the end. `SECTOR` reverts the part of the
+    write in its last sector, 0 reverts all of it, and -5 all but its first 5 bytes. Space that the write
+    preallocated remains.
     """
     had = old.ljust(len(new), b"\0")
     changed = [at for at, byte in enumerate(new) if at >= len(had) or byte != had[at]] or [len(new)]
@@ -202,14 +202,41 @@ def torn(old: bytes, new: bytes, undone: int) -> bytes:
     end = changed[-1] + 1
     if undone == SECTOR:
         at = (end - 1) // SECTOR * SECTOR
-    elif undone:
+    elif undone > 0:
         at = end - undone
     else:
-        at = first
+        at = min(end, first - undone)
     at = max(first, at)
     if len(old) < end == len(new):
         return new[:at] + old[at:]
     return new[:at] + had[at:]
+
+
+def read_files(folder: str) -> dict[tuple[Path, int], bytes]:
+    """Return the contents of each file in `folder`, keyed by path and inode."""
+    found: dict[tuple[Path, int], bytes] = {}
+    for path in files(folder):
+        with contextlib.suppress(FileNotFoundError):
+            found[path, path.stat().st_ino] = path.read_bytes()
+    return found
+
+
+def changed_in_place(before: Mapping[tuple[Path, int], bytes], folder: str) -> dict[Path, tuple[bytes, bytes]]:
+    """Return the old and new content of each file that has changed since `read_files` returned `before`.
+
+    A file that was replaced by a rename is left out, because it is complete or missing, and never torn.
+    """
+    after = read_files(folder)
+    return {file[0]: (before[file], new) for file, new in after.items() if before.get(file, new) != new}
+
+
+def is_append(changes: Collection[tuple[bytes, bytes]]) -> bool:
+    """Return whether the changes to a directory, each a file's old and new content, only extend a single file.
+
+    Only then is every result of `torn` a state that a power cut can leave. Several files, or several places in
+    one, may have been synced in turn, so that tearing them would damage data that was already durable.
+    """
+    return len(changes) == 1 and all(new.startswith(old.rstrip(b"\0")) for old, new in changes)
 
 
 def flip_bit_in(folder: str | Path, mark: bytes) -> Path:

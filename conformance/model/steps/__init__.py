@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from conformance.model.plan import Choices
 from conformance.model.steps import (
+    basic,
     campaigning,
     compacting,
     crashing,
@@ -14,6 +15,7 @@ from conformance.model.steps import (
     installing,
     leading,
     miscounting,
+    overlapping,
     reconfiguring,
 )
 from conformance.model.trial import Trial
@@ -50,6 +52,9 @@ SITUATIONS: Final = {
         Kind(miscounting.reject_with_high_hint),
         Kind(miscounting.lead_again_with_shorter_log),
         Kind(miscounting.mix_votes_and_pre_votes),
+        Kind(overlapping.overwrite_during_slow_sync),
+        Kind(overlapping.continue_during_restore, ("snapshot",)),
+        Kind(overlapping.campaign_after_failed_transfer, ("members",)),
         Kind(reconfiguring.campaign_with_old_majority),
         Kind(reconfiguring.campaign_with_new_majority),
         Kind(reconfiguring.campaign_with_union_majority),
@@ -57,6 +62,7 @@ SITUATIONS: Final = {
         Kind(reconfiguring.change_with_old_majority, ("members",)),
         Kind(reconfiguring.change_with_new_majority, ("members",)),
         Kind(reconfiguring.change_with_union_majority, ("members",)),
+        Kind(reconfiguring.request_unusual_changes, ("members",)),
         Kind(reconfiguring.truncate_configuration),
         Kind(reconfiguring.restart_with_configuration),
         Kind(reconfiguring.install_configuration, ("snapshot",)),
@@ -124,7 +130,26 @@ KINDS: Final = SITUATIONS | {
     )
 }
 
+BASIC_KINDS: Final = KINDS | {
+    "append_from_second_leader": Kind(basic.append_from_deposed_leader),
+    "overwrite_committed_entry": Kind(basic.append_from_deposed_leader),
+    "invalid_acknowledgment": Kind(leading.late_responses),
+    "stray_timeout_now": Kind(basic.late_timeout_now, ("members",)),
+    "pre_vote": Kind(basic.unchecked_pre_vote, ("prevote",)),
+    "respond_to_pre_votes": Kind(basic.grant_all_pre_votes, ("prevote",)),
+    "election_timeout": Kind(campaigning.campaign),
+    "check_quorum": Kind(leading.lose_quorum),
+    "read": Kind(leading.read, ("reads",)),
+    "reconfigure": Kind(following.reconfigure, ("members",)),
+}
+"""The kinds of step in a basic trial.
+
+It has every kind. Those listed here need a capability, or would otherwise send what no correct Raft server
+sends, or judge the node's timing.
+"""
+
 REQUIRED_EVENTS: Final = {
+    "append_from_deposed_leader": "old leader refused",
     "follower_responds": "answer",
     "respond_to_candidate": "votes answered",
     "campaign": "campaign",
@@ -153,6 +178,6 @@ REQUIRED_EVENTS: Final = {
     "append_from_second_leader": "second leader refused",
     "invalid_acknowledgment": "invalid acknowledgment",
 }
-"""For kinds of step that do nothing in some states, the prefix of the event that proves that they
+"""For the functions of steps that do nothing in some states, the prefix of the event that proves that they
 took effect.
 """

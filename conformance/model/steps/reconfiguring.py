@@ -14,6 +14,7 @@ from conformance.model.cluster_history import KEYS, LeaderTerm
 from conformance.model.plan import SNAPSHOT_EVERY, Choices
 from conformance.model.steps import campaigning, crashing, following, leading
 from conformance.model.steps.compacting import compact_if_possible, read_snapshot_back
+from conformance.model.steps.leading import NO_CHANGE
 from conformance.model.steps.scripting import (
     add_commands,
     answer_alone,
@@ -145,8 +146,7 @@ async def _change_voters(trial: Trial, choices: Choices, old: str, new: str, wro
         return False
     leadership.is_asked_to_change = True
     add, remove = (sorted(each.node_id for each in group) for group in (after - before, before - after))
-    change = {"op": "change", "add": add, "learn": list[str](), "remove": remove, "seconds": 999.0}
-    await leading.ask_node(trial, "$cluster", change)
+    await leading.ask_node(trial, "$cluster", NO_CHANGE | {"add": add, "remove": remove})
     await leading.serve(trial, leadership, trial.peers, until=lambda: has_configuration(after, before))
     if not has_configuration(after, before):
         return False
@@ -173,6 +173,27 @@ async def change_with_union_majority(trial: Trial, choices: Choices) -> bool:
     """Try a commit and a read with most of all voters, in a change that only adds and one that only removes."""
     has_grown = await _change_voters(trial, choices, "na", "nabcd", wrong="bcd")
     return await _change_voters(trial, choices.part("shrink"), "nabcd", "nab", wrong="cd") and has_grown
+
+
+async def request_unusual_changes(trial: Trial, choices: Choices) -> bool:
+    """Request changes that change nothing, add a learner, add a silent voter, and remove the leader.
+
+    Nobody takes over from the removed leader. Its timers then expire, and it is asked for a transfer.
+    """
+    await following.catch_up(trial, *await _leader_with(trial, choices, "nab"))
+    a, b, silent, learner = trial.peers
+    changes = [{}, {"learn": [learner.node_id]}, {"add": [silent.node_id], "seconds": 0.05}]
+    for change in [*changes, {"remove": [trial.server.me.node_id]}]:
+        leadership = await leading.healthy_leadership(trial, choices)
+        leadership.is_asked_to_change = True
+        trial.ask("$cluster", {"op": "transfer", "to": "nobody"})
+        ask = await leading.ask_node(trial, "$cluster", {**NO_CHANGE, **change})
+        for _ in range(30):  # five election timeouts
+            if trial.leadership is leadership and (ask.answer is None or "remove" in change):
+                leading.respond_to_all(trial, [a, b, learner])
+                await trial.read_for(trial.cluster.election_seconds / 6)
+    trial.ask("$cluster", {"op": "transfer", "to": None})
+    return True
 
 
 async def _send_final_configuration(trial: Trial, choices: Choices) -> None:
