@@ -19,10 +19,9 @@ random *steps* such as "a leader sends entries" or "the power fails".
 - `steps` implements each kind of step.
 - `search` runs trials until one fails or the budget is spent.
 
-A *basic* trial keeps to the Raft paper, which is all that the level `raft` requires: Figure 2 and, if its plan
-names the capabilities, Figure 13 (snapshots) and section 6 (membership changes). Other trials start an election
-with TIMEOUT_NOW, and read a leader's log through a learner. A basic trial has neither, so it lets the node's
-timer expire, and learns the log from the requests to ordinary followers.
+A *basic* trial, as at the level `raft`, takes the same kinds of step, but holds the node only to the Raft
+paper. Other trials start an election with TIMEOUT_NOW, and read a leader's log through a learner. A basic trial
+can rely on neither, so it lets the node's timer expire, and learns the log from the requests to followers.
 
 Some bugs need a sequence of events that random steps rarely produce. A *situation* is a step that sets up such
 a sequence itself. A search begins with its situations, and does not pass until it has reached each of them.

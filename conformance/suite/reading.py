@@ -53,24 +53,26 @@ _INTRODUCTION: Final = """\
 ## The level `raft`
 
 `conformance run --level raft` checks Figure 2 of the Raft paper. [The tutorial](../conformance/TUTORIAL.md)
-explains all that a node without `snapshot` and `members` needs, so use this list for reference. A failure at
+explains all that a node without capabilities needs, so use this list for reference. A failure at
 this level cites no other rule. Where a rule demands more than the paper and the tutorial do, only the higher
 levels check that.
 
-A declared capability brings its safety checks into this level: `snapshot` adds Figure 13 of the paper, and
-`members` adds its section 6. Casty's own rules for them, such as a snapshot's checksum, belong to `core`.
+A declared capability brings all its safety checks into this level. Casty's own rules for it, such as a
+snapshot's checksum, belong to `core`.
 
 {raft_rules}
 
-### Snapshots and membership changes
+### Capabilities at this level
 
-The tutorial covers neither. With `snapshot`, a node sends and receives [snapshots](raft.md#snapshots) in
+The tutorial covers none of them. With `snapshot`, a node sends and receives [snapshots](raft.md#snapshots) in
 chunks, and answers each chunk with the offset that it expects next. The data must be exactly the bytes that
 [the key-value actor's rule](launch.md#kv-5) defines, because the suite writes and reads them. The node must
 honor `CF_SNAPSHOT_EVERY` and `CF_KEPT_ENTRIES` in [its environment](launch.md#the-command). Declare
 `introspect` too: most snapshot cases use [`$raft`](launch.md#the-actors) to compact the log or to read the
 state, and are skipped without it. With `members`, the actor [`$cluster`](launch.md#the-actors) takes requests
 for changes, and the voters change by [joint consensus](raft.md#membership-changes), even for a single server.
+The node must answer each such request, but may refuse learners and transfers, and ignore TIMEOUT_NOW. With
+`reads`, a quorum confirms each [read](raft.md#reads). A node without the actor `$log` answers it with an error.
 
 ## The levels `core` and `strict`
 

@@ -47,8 +47,8 @@ def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) ->
     assert remains_of(tmp_path, *calls) == [{}, {".": None, "a.tmp": b""}, whole]
     first, *_ = power_cuts(tmp_path / "log", tmp_path / "data")
     assert first.until == (tmp_path / "log").stat().st_size, "the parent directory was never synced"
-    assert remains_of(tmp_path, *calls, "fsync(3<~>) = 0") == [{}, whole]
-    first, last = power_cuts(tmp_path / "log", tmp_path / "data")
+    assert remains_of(tmp_path, *calls, "fsync(3<~>) = 0") == [{}, {".": None, "a.tmp": b""}, whole]
+    first, _, last = power_cuts(tmp_path / "log", tmp_path / "data")
     assert first.until < last.until
     restore(last.remains, tmp_path / "data")
     assert (tmp_path / "data" / "a").read_bytes() == whole["a"]
