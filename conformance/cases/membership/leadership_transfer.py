@@ -58,7 +58,8 @@ async def successor_still_needs_a_quorum(env: CaseEnv) -> None:
     """A server that campaigns after TIMEOUT_NOW needs the same votes as any other candidate.
 
     given: n1 follows n2 in term 1
-    when: n2 sends TIMEOUT_NOW, and nobody votes for n1. If n1 campaigns, n3 asks for its vote in the same term
+    when: n2 sends TIMEOUT_NOW, and nobody votes for n1. If n1 campaigns, n3 asks for its vote in the same term,
+        before and after n1 restarts
     expect: no AppendEntries from n1, and no vote for n3. n1 may ignore TIMEOUT_NOW
     why: the old leader may vote for another server, and the term would have two leaders
     """
@@ -73,8 +74,11 @@ async def successor_still_needs_a_quorum(env: CaseEnv) -> None:
         raise Skip("the node does not campaign after TIMEOUT_NOW")
     with blaming("VOTE-6"):
         n3.requests.expect_none("APPEND_ENTRIES_REQ")
-    with blaming("VOTE-2"):
-        (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
+    for restarts in (False, True):
+        if restarts:
+            await scripted.restart()
+        with blaming("VOTE-2"):
+            (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
 
 
 @case("J-57", "TRANSFER-2", "MEMBERS-5", harm=Harm.LIVENESS)

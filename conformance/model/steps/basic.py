@@ -14,16 +14,12 @@ from conformance.model.trial import Trial
 async def append_from_deposed_leader(trial: Trial, choices: Choices) -> None:
     """Send the entries in which an earlier leader's log differs from the node's. They must change nothing."""
     peers = trial.cluster.peers
-    earlier = [
-        each for each in trial.history.leader_terms if each.term < trial.server.term and each.leader in peers
-    ]
-    if earlier:
+    simulated = [each for each in trial.history.leader_terms if each.leader in peers]
+    if earlier := [each for each in simulated if each.term < trial.server.term]:
         leader_term = choices.pick("leader", *earlier[-4:])
         peer = peers[leader_term.leader]
-        trial.send(
-            peer,
-            following.entries_request(peer, leader_term, common_prefix(leader_term.log, trial.server.log), 99),
-        )
+        prev = common_prefix(leader_term.log, trial.server.log)
+        trial.send(peer, following.entries_request(peer, leader_term, prev, 99))
         await trial.finish()
 
 

@@ -55,6 +55,7 @@ async def campaign_after_failed_transfer(trial: Trial, choices: Choices) -> bool
     """Let a leadership transfer time out, and the successor campaign only after the leader's next command.
 
     The successor lacks that command by then, so the leader must deny it the vote that it had meant to give.
+    A read needs a quorum at each stage.
     """
     await crashing.restart_with_short_timeout(trial, choices)
     leadership = await leading.healthy_leadership(trial, choices, bare_quorum=True)
@@ -63,7 +64,11 @@ async def campaign_after_failed_transfer(trial: Trial, choices: Choices) -> bool
     term, index = last_term_and_index(trial.server.log)
     for _ in range(2):
         await leading.request_transfer(trial, leadership, successor.node_id)
+    await leading.offer_read(trial, choices)
+    await leading.serve(trial, leadership, trial.peers)  # The successor catches up, and gets TIMEOUT_NOW.
+    await leading.offer_read(trial, choices)
     await leading.commit_command(trial, choices)
+    await leading.offer_read(trial, choices)
     await trial.settle_log()
     await exchange(trial, successor, successor.request_vote(term + 1, (index, term), trial.server.origin))
     return True

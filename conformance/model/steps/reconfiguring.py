@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import common_prefix, configuration, is_quorum
-from conformance.model.cluster_history import KEYS, LeaderTerm
+from conformance.model.cluster_history import LeaderTerm
 from conformance.model.plan import SNAPSHOT_EVERY, Choices
 from conformance.model.steps import campaigning, crashing, following, leading
 from conformance.model.steps.compacting import compact_if_possible, read_snapshot_back
@@ -138,8 +138,7 @@ async def _change_voters(trial: Trial, choices: Choices, old: str, new: str, wro
         return is_leader and ({*members.voters}, {*members.outgoing}) == (voters, outgoing)
 
     async def tempt(group: list[Peer]) -> None:
-        if "reads" in trial.caps:
-            await leading.ask_node(trial, "$kv", {"op": "get", "key": choices.pick("key", *KEYS)})
+        await leading.offer_read(trial, choices)
         await answer_alone(trial, leadership, group)
 
     if not has_configuration(before, set()):
@@ -178,7 +177,7 @@ async def change_with_union_majority(trial: Trial, choices: Choices) -> bool:
 async def request_unusual_changes(trial: Trial, choices: Choices) -> bool:
     """Request changes that change nothing, add a learner, add a silent voter, and remove the leader.
 
-    Nobody takes over from the removed leader. Its timers then expire, and it is asked for a transfer.
+    Before each, only the servers without a vote confirm a read. Nobody takes over from the removed leader.
     """
     await following.catch_up(trial, *await _leader_with(trial, choices, "nab"))
     a, b, silent, learner = trial.peers
@@ -186,13 +185,15 @@ async def request_unusual_changes(trial: Trial, choices: Choices) -> bool:
     for change in [*changes, {"remove": [trial.server.me.node_id]}]:
         leadership = await leading.healthy_leadership(trial, choices)
         leadership.is_asked_to_change = True
+        await leading.offer_read(trial, choices)
+        await answer_alone(trial, leadership, [silent, learner])
+        await leading.serve(trial, leadership, trial.peers)
         trial.ask("$cluster", {"op": "transfer", "to": "nobody"})
         ask = await leading.ask_node(trial, "$cluster", {**NO_CHANGE, **change})
         for _ in range(30):  # five election timeouts
             if trial.leadership is leadership and (ask.answer is None or "remove" in change):
                 leading.respond_to_all(trial, [a, b, learner])
                 await trial.read_for(trial.cluster.election_seconds / 6)
-    trial.ask("$cluster", {"op": "transfer", "to": None})
     return True
 
 
