@@ -164,9 +164,7 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
         await expect_kv(client, value, "get", key)
 
 
-@case(
-    "K-14", "KV-4", "KV-5", "COMMIT-3", harm=Harm.SAFETY, capabilities=("introspect",), stricter="state machine"
-)
+@case("K-14", "KV-4", "KV-5", "COMMIT-3", capabilities=("introspect",), stricter="state machine")
 async def other_implementations_commands_give_the_same_digest(env: CaseEnv) -> None:
     """After the same entries, all nodes have the same digest, whichever implementation appended them.
 
