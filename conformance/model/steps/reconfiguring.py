@@ -181,9 +181,8 @@ async def request_unusual_changes(trial: Trial, choices: Choices) -> bool:
     """
     await following.catch_up(trial, *await _leader_with(trial, choices, "nab"))
     a, b, silent, learner = trial.peers
-    changes: list[dict[str, object]] = [{}, {"learn": [learner.node_id]}]
-    changes += [{"add": [silent.node_id], "seconds": 0.05}, {"remove": [trial.server.me.node_id]}]
-    for change in changes:
+    add: dict[str, object] = {"add": [silent.node_id], "seconds": 0.05}
+    for change in (NO_CHANGE, {"learn": [learner.node_id]}, add, {"remove": [trial.server.me.node_id]}):
         leadership = await leading.healthy_leadership(trial, choices)
         leadership.is_asked_to_change = True
         await leading.offer_read(trial, choices)
