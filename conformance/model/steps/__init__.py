@@ -43,6 +43,7 @@ SITUATIONS: Final = {
         Kind(installing.interleave_transfers, ("snapshot",)),
         Kind(installing.power_cut_after_install, ("snapshot",)),
         Kind(installing.power_cut_during_overwrite, ("snapshot",)),
+        Kind(compacting.relay_received_snapshot, ("snapshot",)),
         Kind(compacting.compact_in_later_term, ("snapshot",)),
         Kind(compacting.compact_inside_burst, _COMPACTS),
         Kind(compacting.compact_during_slow_sync, _COMPACTS),

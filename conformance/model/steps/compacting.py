@@ -67,6 +67,16 @@ async def read_snapshot_back(trial: Trial, choices: Choices) -> bool:
     return "snapshot sent" in trial.server.events[before:]
 
 
+async def relay_received_snapshot(trial: Trial, choices: Choices) -> bool:
+    """Have the node send on a snapshot that it has received, without a restart that would reload it."""
+    await campaigning.shorten_election_timeout(trial)
+    peer, leader_term = await new_leader(trial, choices)
+    trial.history.change_voters(leader_term, [trial.server.me, *(each.server for each in trial.peers)])
+    add_commands(trial, choices, leader_term, 2, commits=True)
+    await send_snapshot(trial, peer, leader_term, leader_term.log)
+    return trial.server.log == leader_term.log and await read_snapshot_back(trial, choices)
+
+
 async def compact_in_later_term(trial: Trial, choices: Choices) -> bool:
     """Compact after a vote in a term that has no entries, with and without uncommitted entries in the log."""
     for uncommitted, restarts in ((2, False), (2, True), (0, False), (0, True)):
