@@ -39,7 +39,7 @@ async def all_nodes_apply_the_same_entries(env: CaseEnv) -> None:
     await cluster.expect_consistent(clients)
 
 
-@case("R-74", "COMMIT-3", "LEADER-3", "PERSIST-1", takes=4)
+@case("R-74", "COMMIT-3", "LEADER-3", "PERSIST-1", seconds=120, takes=4)
 async def long_backlog_is_applied_and_sent_whole(env: CaseEnv) -> None:
     """A server applies and sends every entry of a long backlog, whatever their kinds, terms and sizes.
 
@@ -62,7 +62,9 @@ async def long_backlog_is_applied_and_sent_whole(env: CaseEnv) -> None:
     if env.settings.expects("introspect"):
         await expect_values(scripted, len(log) + 1, n=count, k="x" * 400_000)
     n2.stored = ALL_ENTRIES
-    await scripted.make_leader(n2, election_ms=1000)
+    request = (await scripted.make_leader(n2, election_ms=1000))["n2"]
+    while request["leader_commit"] <= len(log) + 1:  # A leader may go far back, and resend one entry at a time.
+        request = await n2.requests.receive("APPEND_ENTRIES_REQ")
     client = await scripted.client()
     await wait_for_leadership(client)
     await expect_kv(client, count + 1, "incr", "n", value=1)
