@@ -151,6 +151,7 @@ sends, or judge the node's timing.
 
 REQUIRED_EVENTS: Final = {
     "append_from_deposed_leader": "old leader refused",
+    "late_timeout_now": "late TIMEOUT_NOW",
     "follower_responds": "answer",
     "respond_to_candidate": "votes answered",
     "campaign": "campaign",

@@ -49,6 +49,7 @@ async def late_timeout_now(trial: Trial, choices: Choices) -> None:
     await following.catch_up(trial, peer, leader_term)
     seen = len(trial.node_requests)
     await trial.read_for(2.2 * trial.cluster.election_seconds, lambda: len(trial.node_requests) > seen)
+    trial.server.events += ["late TIMEOUT_NOW"] * (len(trial.node_requests) > seen)
     for _ in range(2):
         campaigning.send_timeout_now(trial, peer, leader_term.term)
         await trial.fence(peer.raft)
