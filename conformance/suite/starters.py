@@ -21,7 +21,7 @@ STARTERS: Final = {
     "library-hashicorp": ("adapters/libraries/hashicorp/*.go", "--profile library -- {folder}/main -fast-disk"),
     "store-etcd": ("adapters/etcd.py", "--profile store -- {python} {folder}/etcd.py"),
 }
-"""The files of each starter, and the arguments of `conformance run` that test a copy."""
+"""For each example that `conformance new` copies, its files and the arguments that test the copy."""
 _GO_MODULES: Final = (
     "github.com/hashicorp/raft v1.1.2",
     "github.com/hashicorp/raft-boltdb v0.0.0-20171010151810-6e5ba93211ea",

@@ -143,7 +143,7 @@ BASIC_KINDS: Final = KINDS | {
     "read": Kind(leading.read, ("reads",)),
     "reconfigure": Kind(following.reconfigure, ("members",)),
 }
-"""The kinds of step in a basic trial.
+"""The kinds of step in a basic trial: a random test run that holds the node only to the Raft paper.
 
 It has every kind. Those listed here need a capability, or would otherwise send what no correct Raft server
 sends, or judge the node's timing.
