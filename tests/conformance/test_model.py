@@ -39,11 +39,13 @@ from conformance.model.plan import (
     BASIC_FOLLOW_UPS,
     EXPENSIVE_KINDS,
     FOLLOW_UPS,
+    PREPARATIONS,
     Choices,
     Plan,
     Step,
     draw,
     shrink,
+    with_preparations,
 )
 from conformance.model.search import PLAN_FILE, Search
 from conformance.model.server import RaftServer
@@ -387,6 +389,13 @@ def test_every_kind_of_step_is_drawn() -> None:
     basic |= {"compact", "overwrite_with_snapshot"}  # for a node that declares `snapshot`
     for table, known in ((FOLLOW_UPS, KINDS.keys()), (BASIC_FOLLOW_UPS, basic)):
         assert {kind for follow_ups in table.values() for each in follow_ups for kind in each.split()} <= known
+    assert {kind for name, kinds in PREPARATIONS.items() for kind in (name, *kinds.split())} <= basic
+
+
+def test_late_responses_are_tried_after_the_node_has_led_and_lost_its_term() -> None:
+    plan = Plan(seed=0, peers=2, steps=(Step("recover", 0),))
+    prepared = with_preparations(Random(0), plan, ["compact", "late_responses"])
+    assert [step.kind for step in prepared.steps] == ["command", "higher_term", "late_responses", "recover"]
 
 
 @pytest.mark.extended
