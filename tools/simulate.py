@@ -5,7 +5,7 @@
 disks, while an operator restores backups and deploys code. It checks the guarantees against what the clients
 observed, and is much slower. `refactorings` deploys random changes to a random program, and rolls them back.
 `deploys` restarts single nodes and clusters with versions that cannot read each other's records, and checks
-which become ready, and that the others run nothing.
+which become ready, and that the others run nothing. Each of the other simulators tests one feature.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py apps 230                    replay one seed and print all events
@@ -13,7 +13,6 @@ which become ready, and that the others run nothing.
     tools/simulate.py core 0..1000000 --guided    prefer variations of seeds that reached new situations
     tools/simulate.py apps --without clock,leases disable some events, workloads or faults
     tools/simulate.py apps --only-with restore    run only the seeds that include all of these
-    tools/simulate.py core --mutants              check that the simulator kills its mutants
 
 The exit status is 0 if every seed passed. Otherwise it is 1, and the output shows how to replay the failure.
 """
@@ -21,6 +20,7 @@ The exit status is 0 if every seed passed. Otherwise it is 1, and the output sho
 from __future__ import annotations
 
 import argparse
+import logging
 import shlex
 import sys
 import time
@@ -28,6 +28,8 @@ import traceback
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from importlib import import_module
+from inspect import signature
 from itertools import islice
 from multiprocessing import Pool
 from pathlib import Path
@@ -37,13 +39,14 @@ from typing import NamedTuple, override
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
 from casty.cli.console import program
+from tests.simulation import SIMULATORS, Outcome
 from tests.simulation.core.plan import VARIATION
-from tests.simulation.core.run import Outcome, run_seed
 from tests.simulation.core.states import POSSIBLE, Situation
 
 LAST_LINES = 40
 VARIATIONS = 4
 """The number of variations that `--guided` runs of each seed that reached a new situation."""
+_SILENCE = logging.NullHandler()
 
 
 class Simulator(NamedTuple):
@@ -61,13 +64,8 @@ class Simulator(NamedTuple):
 
 @program
 def main() -> int:
-    """Run the command line, and return 1 if a seed failed or a mutant survived, else 0."""
+    """Run the command line, and return 1 if a seed failed, else 0."""
     options = _parse()
-    if options.mutants:
-        from tests.mutants.simulator import TOOLS, run_mutants
-
-        [table] = (table for table, name in TOOLS.items() if name == options.simulator.name)
-        return run_mutants(options.jobs, options.only, table)
     if options.until_failure:
         return _run_until_failure(options.simulator, _chosen(options))
     if len(options.seeds) == 1:
@@ -80,7 +78,7 @@ def _parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("simulator", choices=("core", "apps", "refactorings", "deploys"))
+    add("simulator", choices=SIMULATORS)
     add(
         "seeds",
         type=_seeds,
@@ -91,12 +89,10 @@ def _parse() -> argparse.Namespace:
     add("--jobs", type=_jobs, default=2, help="number of processes (default: 2)")
     add("--minutes", type=_minutes, help="stop starting new seeds after this many minutes")
     add("--keep-going", action="store_true", help="do not stop at the first failure")
-    add("--until-failure", action="store_true", help="print only the first failure, in one line")
+    add("--until-failure", action="store_true", help="print only the first failure")
     add("--guided", action="store_true", help="core: vary seeds that reach new situations")
     add("--without", type=_parts, default=(), metavar="A,B", help="apps: leave out these parts of each seed")
     add("--only-with", type=_parts, default=(), metavar="A,B", help="apps: only the seeds with these parts")
-    add("--mutants", action="store_true", help="check that the simulator kills its mutants")
-    add("--only", metavar="PATTERN", help="with --mutants: run only the mutants whose name matches")
     options = parser.parse_intermixed_args()
     if options.guided and options.simulator != "core":
         parser.error("--guided: only the core simulator supports this option")
@@ -146,30 +142,12 @@ def _minutes(text: str) -> float:
 
 
 def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
-    if simulator.name == "core":
-        return run_seed(seed, traced=traced)
-    # These import the whole library, and `core` must start fast.
-    if simulator.name == "refactorings":
-        from tests.simulation.refactorings import run as refactorings
-
-        return refactorings.run_seed(seed, traced=traced)
-    if simulator.name == "deploys":
-        from tests.simulation.deploys import run as deploys
-
-        return deploys.run_seed(seed, traced=traced)
-    from tests.simulation.apps import run as apps
-
-    found = apps.run_seed(seed, simulator.without)
-    return Outcome(
-        seed,
-        verdict="no failure" if found.failure is None else found.failure[:200],
-        failure=found.failure,
-        virtual_ms=round(found.virtual_seconds * 1000),
-        counts=found.counts,
-        below_floor=False,
-        situations=frozenset(),
-        trace=found.trace if traced else [],
-    )
+    # A run may log warnings and still pass, so only a replay shows them.
+    if not traced:
+        logging.getLogger("casty").addHandler(_SILENCE)
+    run_seed = import_module(f"tests.simulation.{simulator.name}.run").run_seed
+    options = {"without": simulator.without, "traced": traced}
+    return run_seed(seed, **{name: options[name] for name in options if name in signature(run_seed).parameters})
 
 
 def _run_catching(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
@@ -180,21 +158,22 @@ def _run_catching(simulator: Simulator, seed: int, *, traced: bool = False) -> O
         return _run(simulator, seed, traced=traced)
     except Exception as error:
         verdict = f"the simulator raises {type(error).__name__}"
-        return Outcome(seed, verdict, traceback.format_exc(), 0, Counter(), False, frozenset())
+        return Outcome(verdict, traceback.format_exc())
 
 
 def _replay(simulator: Simulator, seed: int) -> int:
     outcome = _run(simulator, seed, traced=True)
     _print_events(simulator, outcome.trace)
     _print_counts(outcome.counts)
-    print(f"seed {seed}, {outcome.virtual_ms / 1000:.1f} s of virtual time: {_result(outcome)}")
+    duration = f", {outcome.virtual_ms / 1000:.1f} s of virtual time" if outcome.virtual_ms else ""
+    print(f"seed {seed}{duration}: {_result(outcome)}")
     return 0 if outcome.failure is None else 1
 
 
 def _run_until_failure(simulator: Simulator, seeds: Iterable[int]) -> int:
     for seed in seeds:
         if (outcome := _run(simulator, seed)).failure is not None:
-            print(seed, outcome.verdict)
+            print(f"seed {seed}: {outcome.verdict}\nreplay it with: {simulator.command(seed)}")
             return 1
     return 0
 
@@ -203,25 +182,25 @@ def _run_many(options: argparse.Namespace) -> int:
     began = time.monotonic()
     total = Summary()
     seeds = GuidedSeeds(options.seeds) if options.guided else SequentialSeeds(_chosen(options))
-    for outcome in _in_parallel(options, seeds):
-        seeds.learn(outcome)
-        total.add(outcome)
+    for seed, outcome in _in_parallel(options, seeds):
+        seeds.learn(seed, outcome)
+        total.add(seed, outcome)
         if outcome.failure is not None:
-            _report_failure(options.simulator, outcome)
+            _report_failure(options.simulator, seed, outcome)
             if not options.keep_going:
                 break
     total.print(time.monotonic() - began)
     return 1 if total.failed else 0
 
 
-def _in_parallel(options: argparse.Namespace, seeds: SequentialSeeds) -> Iterator[Outcome]:
-    """Run seeds in a process pool, and yield their outcomes in submission order."""
+def _in_parallel(options: argparse.Namespace, seeds: SequentialSeeds) -> Iterator[tuple[int, Outcome]]:
+    """Run seeds in a process pool, and yield each with its outcome in submission order."""
     until = time.monotonic() + 60 * (options.minutes or float("inf"))
     # Replace a worker that simulates whole nodes after 50 seeds, to release its memory.
     batch, seeds_per_process = (20, None) if options.simulator.name == "core" else (10, 50)
     with Pool(options.jobs, maxtasksperchild=seeds_per_process) as pool:
         while time.monotonic() < until and (taken := seeds.take(batch * options.jobs)):
-            yield from pool.imap(partial(_run_catching, options.simulator), taken)
+            yield from zip(taken, pool.imap(partial(_run_catching, options.simulator), taken), strict=True)
 
 
 class SequentialSeeds:
@@ -234,7 +213,7 @@ class SequentialSeeds:
         """Return up to `count` more seeds, or an empty list if none remain."""
         return list(islice(self._left, count))
 
-    def learn(self, outcome: Outcome) -> None:
+    def learn(self, seed: int, outcome: Outcome) -> None:
         """Ignore the outcome, because the order of seeds is fixed."""
 
 
@@ -256,23 +235,23 @@ class GuidedSeeds(SequentialSeeds):
         return fresh + varied if fresh else []
 
     @override
-    def learn(self, outcome: Outcome) -> None:
+    def learn(self, seed: int, outcome: Outcome) -> None:
         if not outcome.situations <= self._seen:
             self._seen |= outcome.situations
-            base = outcome.seed % VARIATION
+            base = seed % VARIATION
             for _ in range(VARIATIONS):
                 self._varied += 1
                 self._promising.append(base + VARIATION * self._varied)
 
 
-def _report_failure(simulator: Simulator, failed: Outcome) -> None:
+def _report_failure(simulator: Simulator, seed: int, failed: Outcome) -> None:
     """Report a failed seed, and run it again with tracing enabled to print its last events."""
-    print(f"seed {failed.seed}: {_result(failed)}")
+    print(f"seed {seed}: {_result(failed)}")
     _print_events(
         simulator,
-        [line[:200] for line in _run_catching(simulator, failed.seed, traced=True).trace[-LAST_LINES:]],
+        [line[:200] for line in _run_catching(simulator, seed, traced=True).trace[-LAST_LINES:]],
     )
-    print(f"replay it with: {simulator.command(failed.seed)}\n", flush=True)
+    print(f"replay it with: {simulator.command(seed)}\n", flush=True)
 
 
 def _result(outcome: Outcome) -> str:
@@ -281,7 +260,7 @@ def _result(outcome: Outcome) -> str:
     return f"{outcome.verdict}: {outcome.failure}"
 
 
-def _print_events(simulator: Simulator, lines: list[str]) -> None:
+def _print_events(simulator: Simulator, lines: Iterable[str]) -> None:
     if simulator.name == "core":
         print("   time  node role          term  event")
     print("\n".join(lines))
@@ -303,20 +282,21 @@ class Summary:
         self.below_floor: list[int] = []
         self.virtual_ms = 0
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, seed: int, outcome: Outcome) -> None:
         self.counts += outcome.counts
         self.situations |= outcome.situations
         self.verdicts[outcome.verdict] += 1
         self.virtual_ms += outcome.virtual_ms
         if outcome.failure is not None:
-            self.failed.append(outcome.seed)
+            self.failed.append(seed)
         elif outcome.below_floor:
-            self.below_floor.append(outcome.seed)
+            self.below_floor.append(seed)
 
     def print(self, seconds: float) -> None:
         seeds = self.verdicts.total()
         print(f"{seeds} seeds in {seconds:.0f} s ({seeds / max(seconds, 0.001):.1f}/s)")
-        print(f"{self.virtual_ms / 3_600_000:.2f} hours of virtual time")
+        if self.virtual_ms:
+            print(f"{self.virtual_ms / 3_600_000:.2f} hours of virtual time")
         print("verdicts: " + ", ".join(f"{count} {name}" for name, count in self.verdicts.most_common()))
         _print_counts(self.counts)
         if self.situations:

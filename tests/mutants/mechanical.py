@@ -8,7 +8,8 @@
 
 A mutant meets only the cases that executed its code in the coverage run, and those that this run lacked.
 Only a FAIL kills it. The results are saved in results.json after each mutant.
-The exit status is 1 if a survivor is not labelled harmless in `mechanical.toml`. The labels are model-labelled.
+The exit status is 1 if a survivor has stages left to run, or is not labelled harmless in `mechanical.toml`.
+The labels are model-labelled.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def report(mutations: list[Mutation], results: Results) -> bool:
             continue
         label = labels.get((mutation.file, mutation.find, mutation.replace), "unlabelled")
         totals[label if {*STAGES} <= {*result["stages"]} else f"{label}, with stages left to run"] += 1
-        is_harmless &= label == "harmless"
+        is_harmless &= label == "harmless" and {*STAGES} <= {*result["stages"]}
         if label != "harmless":
             print(f"\n# {label}: {describe(mutation)}; cases: {dict(Counter(result['cases'].values()))}")
             print(f'[[survivor]]\nfile = "{mutation.file}"')

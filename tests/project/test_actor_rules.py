@@ -19,12 +19,14 @@ def rules() -> list[str]:
 
 
 def cited() -> set[str]:
-    """Return the ACTOR rule ids that test docstrings cite."""
+    """Return the ACTOR rule ids that the docstrings of tests and of simulators cite."""
     found: set[str] = set()
     for path in (ROOT / "tests").rglob("test_*.py"):
         for node in ast.walk(syntax_tree(path)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
                 found.update(RULE.findall(ast.get_docstring(node) or ""))
+    for path in (ROOT / "tests" / "simulation").rglob("__init__.py"):
+        found.update(RULE.findall(ast.get_docstring(syntax_tree(path)) or ""))
     return found
 
 

@@ -7,6 +7,7 @@ operating system need not be listed.
 
 from __future__ import annotations
 
+import os
 import sys
 import tomllib
 from collections import defaultdict
@@ -43,6 +44,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     text = f"fail each test that is skipped or expected to fail and is not listed in {FILE.name}"
     group = parser.getgroup("skips")
     group.addoption(OPTION, action="store_true", help=text)
+    text = "stop unless the selected tests have the programs that they need; if CI is set, first install those"
+    group.addoption("--check-needs", action="store_true", help=text)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -55,6 +58,18 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     if config.getoption(OPTION):
         config.stash[_EXPECTED] = expected(FILE)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """With `--check-needs`, end the run if a selected test lacks a dependency."""
+    if not session.config.getoption("--check-needs"):
+        return
+    names = {name for item in session.items for marker in item.iter_markers("needs") for name in marker.args}
+    if os.environ.get("CI"):
+        needs.install(names)
+    if missing := sorted(filter(needs.why_missing, names)):
+        lines = [f"{needs.why_missing(name)}\n    {needs.NEEDS[name].get}" for name in missing]
+        pytest.exit("\n".join(["some tests cannot run. CI=true installs Debian's packages.", *lines]), 1)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
+from tests.simulation import Outcome
 from tests.simulation.apps import archive_events, article_events, bank_events, health, paging, room_events
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
@@ -16,16 +15,7 @@ from tests.simulation.apps.plan import HARMLESS, PAGING_EVENTS, Round, draw_plan
 from tests.simulation.apps.world import ViolationError, World
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    seed: int
-    failure: str | None
-    virtual_seconds: float
-    counts: Counter[str]
-    trace: list[str]
-
-
-def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
+def run_seed(seed: int, without: Collection[str] = (), *, traced: bool = False) -> Outcome:
     """Simulate one seed. A violation is returned in the outcome rather than raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
@@ -41,7 +31,10 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
         finally:
             world.end()
     world.counts["commands committed"] = len(world.commands.applied)
-    return Outcome(seed, violation, world.clock.now, world.counts, world.trace)
+    verdict = "no failure" if violation is None else violation[:200]
+    return Outcome(
+        verdict, violation, round(1000 * world.clock.now), world.counts, world.trace if traced else ()
+    )
 
 
 def _simulate(world: World) -> None:

@@ -1,4 +1,4 @@
-"""Run a sample of application simulations. A failing seed prints the command that replays it."""
+"""The simulation of applications reaches its features, and repeats itself."""
 
 from __future__ import annotations
 
@@ -16,16 +16,13 @@ from tests.simulation.apps import events, health, plan, workloads
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.run import run_seed
 from tests.simulation.apps.world import ViolationError, World
-from tests.support import ROOT, SEEDS_FACTOR
-
-SEEDS = range(4 * SEEDS_FACTOR)
+from tests.support import ROOT
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # generous, for busy machines
-@pytest.mark.seeds
-@pytest.mark.parametrize("seed", SEEDS)
-def test_clients_get_what_is_guaranteed(seed: int) -> None:
+@pytest.mark.parametrize("seed", range(4))
+def test_the_clients_of_a_seed_get_work_done(seed: int) -> None:
     outcome = run_seed(seed)
     if outcome.failure is not None:
         replay = f"replay it with: tools/simulate.py apps {seed}"

@@ -1,4 +1,4 @@
-"""A property test of ACTOR-4: a busy node is slow, but loses nothing.
+"""A property test of [ACTOR-4] and PEER-9: a busy node is slow, but loses nothing.
 
 Each seed runs a `casty.testing.Cluster` whose handlers block the event loop for up to 400 ms. Nobody stops and
 no link breaks. `plan` draws the handlers and the bursts of calls, and `run` makes the calls and checks that no

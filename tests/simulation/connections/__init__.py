@@ -7,4 +7,8 @@ finds the fault that explains it.
 
 A seed address is the one that its node advertises, or an alias, so a node may reach one peer at several
 addresses. Meanwhile, `leaders` records whether each non-member follows the leader on which the members agree.
+
+[ACTOR-136] A node can message a peer from which it has heard, or which its seed knew when it started.
+[ACTOR-137] All running nodes can message each other within 45 s of the last fault.
+Once the members that a non-member can reach agree on a leader, it follows that leader within a second.
 """

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import dataclass, field
-
+from tests.simulation import Outcome
 from tests.simulation.core.liveness import require_liveness
 from tests.simulation.core.plan import draw_plan
 from tests.simulation.core.slow_links import require_steady_cluster
 from tests.simulation.core.stale_disks import ALWAYS_ENFORCED
-from tests.simulation.core.states import Situation
 from tests.simulation.core.violation import Violation
 from tests.simulation.core.world import World
 
@@ -18,21 +15,6 @@ COMMANDS_MIN = 30
 FAULTS_MIN = 3
 LEADER_CHANGES_MIN = 1
 EXTENSIONS_MAX = 6
-
-
-@dataclass(slots=True)
-class Outcome:
-    """The result of simulating one seed. `failure` is None unless an invariant was violated."""
-
-    seed: int
-    verdict: str
-    """How the run ended, such as "live", "formation wedged", "majority lost" or the violated invariant."""
-    failure: str | None
-    virtual_ms: int
-    counts: Counter[str]
-    below_floor: bool
-    situations: frozenset[Situation]
-    trace: list[str] = field(default_factory=list[str])
 
 
 def run_seed(seed: int, *, traced: bool = False) -> Outcome:
@@ -60,14 +42,13 @@ def run_seed(seed: int, *, traced: bool = False) -> Outcome:
         world.trace.world(f"VIOLATION {verdict}: {failure}")
     world.counters.add("events", world.stepped)
     return Outcome(
-        seed,
         verdict,
         failure,
         world.schedule.now,
         world.counters.counts,
+        world.trace.lines if world.trace is not None else [],
         _is_below_floor(world),
         frozenset(world.checker.situations),
-        world.trace.lines if world.trace is not None else [],
     )
 
 

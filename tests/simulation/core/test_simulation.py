@@ -38,7 +38,7 @@ def run_or_fail(chosen: range) -> Counter[str]:
     return counts
 
 
-@pytest.mark.slow  # in `.ci/run`, the step `simulate_core` checks the same
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.seeds
 @pytest.mark.parametrize("chunk", range(CHUNKS))

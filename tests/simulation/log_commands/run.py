@@ -18,6 +18,7 @@ from casty.testing import Cluster, run
 from casty.testing.sim.faults import FAULTS, Faults
 from casty.testing.sim.process import Host
 from tests.raft_host.inside import raft_host_of
+from tests.simulation import Outcome
 from tests.simulation.log_commands.application import History, Ledger, Post
 from tests.simulation.log_commands.callers import Calls, Watcher
 from tests.simulation.log_commands.checks import Calm, Model, Rules
@@ -49,7 +50,7 @@ class StuckError(Exception):
     """The cluster has not recovered, so the run cannot continue."""
 
 
-def run_seed(seed: int) -> list[str]:
+def run_seed(seed: int) -> Outcome:
     """Run one seed in virtual time, and describe each violation."""
     rng = Random(seed)
     limits = [limit for limit in SMALL_LIMITS if rng.random() < 0.4]
@@ -60,7 +61,7 @@ def run_seed(seed: int) -> list[str]:
     with ExitStack() as stack:
         for limit in limits:
             stack.enter_context(patch.object(*limit))
-        return run(main, seed=seed, timeout=RUN_SECONDS_MAX)
+        return Outcome.of(run(main, seed=seed, timeout=RUN_SECONDS_MAX))
 
 
 class Scenario:

@@ -14,6 +14,7 @@ from casty.network import connection, excess
 from casty.network.mesh import PEER_LIST_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.sim.process import Host
+from tests.simulation import Outcome
 from tests.simulation.topics.application import TOPICS, Application, Plug
 from tests.simulation.topics.checks import RECOVERY_SECONDS, violations
 from tests.simulation.topics.history import Bulletin, Fault, History, Life
@@ -27,11 +28,11 @@ LINK_SECONDS: Final = 2.5
 RUN_SECONDS_MAX: Final = 600
 
 
-def run_seed(seed: int) -> list[str]:
+def run_seed(seed: int) -> Outcome:
     """Run one seed in virtual time, and describe each violation."""
     # With these limits, a few messages stop a node from reading, and make the publishers wait for it.
     with patch.object(excess, "PEER_BYTES_MAX", 1000), patch.object(connection, "HIGH_WATER", 16 << 10):
-        return run(lambda: Scenario(Random(seed)).run(), seed=seed, timeout=RUN_SECONDS_MAX)
+        return Outcome.of(run(lambda: Scenario(Random(seed)).run(), seed=seed, timeout=RUN_SECONDS_MAX))
 
 
 class Scenario:

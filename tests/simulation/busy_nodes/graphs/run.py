@@ -15,6 +15,7 @@ from casty.network import excess
 from casty.sharding import unconfirmed
 from casty.testing import Cluster, run
 from casty.types import DeadLetter, Lease
+from tests.simulation import Outcome
 from tests.simulation.busy_nodes.graphs.plan import Plan, draw_plan
 
 SHUTDOWN_SECONDS: Final = 1.0
@@ -38,7 +39,7 @@ class Hop(NamedTuple):
     number: int
 
 
-def run_seed(seed: int) -> list[str]:
+def run_seed(seed: int) -> Outcome:
     """Run one seed in virtual time, and describe each violation of the rules."""
 
     async def main() -> list[str]:
@@ -50,7 +51,7 @@ def run_seed(seed: int) -> list[str]:
         patch.object(unconfirmed, "BYTES_MAX", 400_000),
         patch.object(unconfirmed, "SENDS_MAX", 20),
     ):
-        return run(main, seed=seed, timeout=RUN_SECONDS_MAX)
+        return Outcome.of(run(main, seed=seed, timeout=RUN_SECONDS_MAX))
 
 
 class Forwarder(Actor[Message]):

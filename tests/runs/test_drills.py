@@ -1,0 +1,21 @@
+"""The drills of `tools/stress` pass on real processes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.commands import run_command
+
+PREVIOUS_MINOR_RELEASE = "HEAD"
+"""The last commit of the previous minor version. The first of a major version has none, and names itself."""
+
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(3600)]
+
+
+@pytest.mark.parametrize("drill", ["distributed", "lifecycle", f"upgrade {PREVIOUS_MINOR_RELEASE}"])
+def test_the_drill_passes(drill: str) -> None:
+    run_command(f"python tools/stress {drill}")
+
+
+def test_the_blocking_client_works_in_django_celery_and_other_hosts() -> None:
+    run_command("tools/dev hosts")
