@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import resource
 import shutil
 import statistics
 import sys
@@ -31,7 +32,6 @@ from child import Child, read_line, spawn, start
 from bench.counters import for_each
 from bench.internals import engine_of
 from bench.peers.casty_shop import Account, Transfer
-from bench.replicated import TIMEOUT_SECONDS, report_of
 from bench.results import Figure
 from bench.systems import CASTY, variables_of
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, connect, embedded
@@ -69,6 +69,7 @@ HOT_ROWS: Final = 1000
 FLUSH_FRACTION: Final = 0.9
 """How close the scattered replay's changes come to the size that triggers a snapshot."""
 
+TIMEOUT_SECONDS: Final = 120.0
 POLL_SECONDS: Final = 0.05
 SETTLE_SECONDS: Final = 2.0
 """How long a member keeps running after its check is done, so that a pass that starts late is counted."""
@@ -435,9 +436,10 @@ def snapshot_of(system: DistributedActorSystem) -> Snapshot:
     return raft.snapshot
 
 
-def progress_of(system: DistributedActorSystem) -> dict[str, Any]:
-    """Return the member's `report_of`, with the number of rows that it has decoded or created."""
-    return {**report_of(system), "decoded": Document.instances}
+def progress() -> dict[str, Any]:
+    """Return this member's peak RSS in bytes, its CPU time, its clock, and its count of `Document`s."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    return {"peak": peak, "cpu": time.process_time(), "time": time.monotonic(), "decoded": Document.instances}
 
 
 async def wait_until_checked(system: DistributedActorSystem) -> None:
@@ -478,17 +480,17 @@ async def serve(directory: str, limit: int, seed: str, version: str) -> None:
 
 async def answer_commands(system: DistributedActorSystem, limit: int, import_seconds: float) -> None:
     """Answer each line of standard input with a line of JSON. Call this as soon as the member is ready."""
-    started = {**progress_of(system), "import_cpu": import_seconds}
+    started = {**progress(), "import_cpu": import_seconds}
     while line := await read_line():
         answer: object
         match line.split():
             case ["started"]:
                 answer = started
             case ["report"]:
-                answer = progress_of(system)
+                answer = progress()
             case ["checked"]:
                 await wait_until_checked(system)
-                answer = progress_of(system)
+                answer = progress()
             case ["snapshot"]:
                 answer = await system.create_snapshot()
             case ["cycle", keys]:

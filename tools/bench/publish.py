@@ -19,9 +19,7 @@ RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/performance.md"
 TABULATED: Final = ("client", "local", "remote", "log", "topics", "tpcc", "sweep", "sizes", "failover", "large")
-"""The groups whose results are stored in `RESULTS`, and shown in `PAGE`."""
-PUBLISHED: Final = (*TABULATED, "overload")
-"""The groups that `--publish` accepts. The manual has only a chart of `overload`."""
+"""The groups whose results are stored in `RESULTS`, and shown in `PAGE`. `overload` has only a chart."""
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 SWEEP_ROW: Final = re.compile(r"(.+) \((\w+)\), ([\d,]+) items")

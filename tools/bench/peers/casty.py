@@ -7,12 +7,11 @@ import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from itertools import cycle
 from typing import Any
 
 from child import Child
 
-from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters, for_each
+from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters
 from bench.payloads import (
     Order,
     Statement,
@@ -24,7 +23,6 @@ from bench.payloads import (
     make_users,
 )
 from bench.worker import (
-    TIMEOUT_SECONDS,
     Cluster,
     CpuTimes,
     Dispatcher,
@@ -90,20 +88,9 @@ class KeyedCounter(ReplicatedActor[Add | Total]):
 
 
 @asynccontextmanager
-async def connected(
-    members: list[Child], keys: int, options: Options, **settings: Any
-) -> AsyncIterator[list[Any]]:
-    """Connect a new client to the cluster, and yield its references to the first `keys` counters.
-
-    `settings` are further arguments for `connect`.
-    """
-    seeds = [each.listen for each in members]
-    async with connect(seeds, tls=certificates(options), **settings) as client:
-        if settings.get("reads") == "followers":
-            await client.ref("c/k0", KeyedCounter).ask(Total())
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                while client.follower_id is None:  # the leader answers until then
-                    await asyncio.sleep(0.01)
+async def connected(members: list[Child], keys: int, options: Options) -> AsyncIterator[list[Any]]:
+    """Connect a new client to the cluster, and yield its references to the first `keys` counters."""
+    async with connect([each.listen for each in members], tls=certificates(options)) as client:
         yield [client.ref(f"c/k{key}", KeyedCounter) for key in range(keys)]
 
 
@@ -129,39 +116,14 @@ async def client(options: Options) -> AsyncIterator[Counters]:
 
 
 @asynccontextmanager
-async def queries(options: Options, **settings: Any) -> AsyncIterator[Worker]:
-    """Set up a workload in which each of `CLIENTS` clients queries counters, one call at a time."""
-    async with cluster("host", options) as members, AsyncExitStack() as stack:
-        await roles_of(members)
-        free = [
-            await stack.enter_async_context(connected(members, KEYS, options, **settings))
-            for _ in range(CLIENTS)
-        ]
-        await for_each(range(KEYS), lambda key: free[key % CLIENTS][key].ask(Add(key)))
-        keys = cycle(range(KEYS))
-
-        async def query() -> None:
-            refs = free.pop()
-            key = next(keys)
-            if (found := await refs[key].ask(Total())) != key:
-                raise RuntimeError(f"counter {key} is {found}; expected {key}")
-            free.append(refs)
-
-        yield Worker({"query_by_clients": repeated(query)}, others=await roles_of(members), role="client")
-
-
-@asynccontextmanager
-async def observers(options: Options, **settings: Any) -> AsyncIterator[Worker]:
+async def observers(options: Options) -> AsyncIterator[Worker]:
     """Set up a workload in which each operation increments a counter and waits until every observer sees it.
 
     The observers are spread over `CLIENTS` connections.
     """
     async with cluster("host", options) as members, AsyncExitStack() as stack:
         await roles_of(members)
-        refs = [
-            (await stack.enter_async_context(connected(members, 1, options, **settings)))[0]
-            for _ in range(CLIENTS)
-        ]
+        refs = [(await stack.enter_async_context(connected(members, 1, options)))[0] for _ in range(CLIENTS)]
         seen: asyncio.Queue[int] = asyncio.Queue()
 
         async def observe(number: int) -> None:
