@@ -44,7 +44,7 @@ class SchemaGossip(MeshObserver):
             return
         commands = message.commands
         if commands is not None or not connection.has_listed:
-            connection.has_listed = True
+            connection.record_peer_list()
             schema = None
             if commands is not None:
                 schema = _schema_in(commands, connection.node_id)
