@@ -10,11 +10,26 @@ import pytest
 
 import casty
 from tests.cli.test_dev import dev
-from tests.project.documents import GUIDE, blocks
 
 pytestmark = pytest.mark.processes
 
-COUNTER = blocks(GUIDE)["debugging"][0]
+COUNTER = """
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
+
+
+class Counter(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        breakpoint()
+        self.total += msg
+        ctx.reply(self.total)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("counter", Counter)
+"""
 ASK = """
 import casty, os, shop
 with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:

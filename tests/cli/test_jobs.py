@@ -33,7 +33,6 @@ from tests.cli.events import EVIL, casty
 from tests.cli.page import COMMAND
 from tests.cli.statuses import status_json
 from tests.monitoring.scraping import scrape
-from tests.project.documents import RECIPES
 from tests.replicated.inside import store_of
 from tests.support import DOCS
 
@@ -164,6 +163,62 @@ async def findings(system: DistributedActorSystem) -> list[str]:
     return found
 
 
+DETAILS = """\
+$ casty actors jobs shop:Export
+CLASS        WAITING  RUNNING  RETRYING  AGE  ATTEMPTS  FAILED  DEAD
+shop:Export        2        1         0  5 s         1       0     0
+
+Largest backlogs:
+  KEY   WAITING  SLOTS IN USE
+  acme        2             1
+
+Unfinished jobs, oldest first:
+  1.71  job 0d5c1f3e-7b52-8c04-9e6a-3f81c2d7a940 of order/19, running, 1 attempt, 5 s old
+    Export(year=2024)
+    key: acme
+    progress: {'rows': 1200}
+  1.72  job 92e7ab60-41d8-8f3b-b1c5-7a09e64d28f3 of order/19, waiting for its key, 0 attempts, 5 s old
+    Export(year=2025)
+    key: acme
+  1.73  job 6a38f9c1-d027-85ae-8b74-c51e0f92b6d8 of order/19, waiting for its key, 0 attempts, 5 s old
+    Export(year=2026)
+    key: acme
+$ casty actors jobs shop:Charge
+CLASS        WAITING  RUNNING  RETRYING     AGE  ATTEMPTS  FAILED  DEAD
+shop:Charge        0        0         1  16 min         8       0     0
+
+A job of shop:Charge is still failing after 16 min.
+
+Unfinished jobs, oldest first:
+  1.2  job bf66d056-88c9-8a99-bdcc-60b723878a38 of order/17, waiting to retry, 7 attempts, 16 min old
+    Charge(cents=2500)
+    key: order/17
+    ConnectionError: the provider answers 503
+
+Jobs are retried automatically. Fix the cause, or cancel the job:
+  casty actors jobs --cancel ID
+$ casty actors jobs --cancel 1.2
+1.2 was canceled; a running attempt may still succeed
+$ casty actors jobs shop:Mail
+CLASS      WAITING  RUNNING  RETRYING  AGE  ATTEMPTS  FAILED  DEAD
+shop:Mail        0        0         0    -         1       1     1
+
+shop:Mail has 1 failed job in the dead-letter queue.
+
+Dead letters:
+  d1.6  job 4c22df73-1cad-85f7-a501-585472ce4771 of order/17, failed 2027-01-04T09:00:01Z
+    Mail(to='ann@example')
+    RefusedError: ann@example
+
+Fix the cause and retry the dead letter, or drop it:
+  casty actors jobs --retry ID
+  casty actors jobs --drop ID
+$ casty actors jobs --retry d1.6
+d1.6 was queued for retry
+"""
+"""The commands that the guide describes only in words, with their output."""
+
+
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     def settled(text: str) -> str:
@@ -182,8 +237,8 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     system.worker(Export, export)
     await enqueue_with_keys(system, {"acme": [Export(2024), Export(2025), Export(2026)]})
     await asyncio.sleep(5.5)
-    page = (DOCS / "guides" / "jobs.md").read_text(encoding="utf-8") + RECIPES
-    commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
+    page = (DOCS / "guides" / "jobs.md").read_text(encoding="utf-8")
+    commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)) + DETAILS)
     assert len(commands) == 6
     last = ""
     for _, line, expected in commands:

@@ -18,12 +18,24 @@ pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "application.md").read_text(encoding="utf-8")
 CODE = {name: code.strip() for name, (code, _) in blocks(GUIDE).items()}
-LIKES, WEB, RESUME = CODE["likes"], CODE["web"], CODE["resume"]
+LIKES, WEB = CODE["likes"], CODE["web"]
 WITH_PORT, AS_CLIENT = re.findall(r"`(casty\.(?:embedded|connect)\(.*?\))`", PAGE)
 SECTION = PAGE.partition("## Embed Casty in your application")[2].partition("## Run a web server")[0]
 START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", SECTION, re.DOTALL)
 MAKE_DIRECTORY, SERVE = START.splitlines()
 WITHOUT_PORT = 'casty.embedded("data", setup, archive="backups")'
+RESUME = """
+import asyncio
+
+import casty
+from likes import setup
+
+async def main() -> None:
+    async with casty.embedded("data", setup, archive="backups") as system:
+        await system.resume_actors()
+
+asyncio.run(main())
+"""
 
 # The embedded node logs the port that it was given.
 ENABLE_LOG = "\nimport logging\nlogging.basicConfig(level=logging.INFO)\n"

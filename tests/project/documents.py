@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -13,8 +12,7 @@ from tests.support import DOCS, ROOT
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
 TESTED_SEPARATELY = ("workflows.md",)  # tests/workflow/test_guide.py checks its blocks.
-RECIPES = Path(__file__).with_name("recipes.md").read_text(encoding="utf-8")
-"""Code for the methods that the guides describe only in prose."""
+RECIPES, WORKFLOW_RECIPES = (DOCS / "examples/recipes.md").read_text(encoding="utf-8").split("\n## Workflows\n")
 
 GUIDE = "".join(page.read_text(encoding="utf-8") for page in PAGES if page.name not in TESTED_SEPARATELY)
 GUIDE += RECIPES

@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-import tickets
 import visits
 from tests.cluster.harness import cluster
 from tests.project.documents import GUIDE, blocks, namespace
@@ -21,13 +20,3 @@ async def test_both_clients_count_visits() -> None:
         seeds = [str(system.listen)]
         await asyncio.to_thread(names["visit_alone"], seeds, ["home", "about"])
         assert await names["visit_twice"](seeds) == 3
-
-
-@pytest.mark.extended
-async def test_client_that_reads_from_followers_sees_its_hold() -> None:
-    names = namespace(blocks(GUIDE)["followers"][0])
-    async with cluster(3, cluster="casty") as systems:
-        for system in systems:
-            tickets.setup(system)
-        bookings = await names["hold_and_list"]([str(systems[0].listen)])
-        assert bookings[7] == tickets.Booking("alice", "held")

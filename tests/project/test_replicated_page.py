@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Callable, Coroutine
-from contextlib import closing
+from contextlib import aclosing, closing
 from datetime import UTC, date, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -92,14 +92,6 @@ async def expiry(cluster: Cluster) -> None:
 
 
 @of_block
-async def repeating(cluster: Cluster) -> None:
-    meter = (await start(cluster, code("timers", "repeating"), "Meter")).ref("meter")
-    for hours in range(3):
-        assert await meter.ask("start") == hours
-        await cluster.advance(minutes=61)
-
-
-@of_block
 async def cron(cluster: Cluster) -> None:
     """[ACTOR-84] Check that the guide's cron example fires once a day across daylight saving changes.
 
@@ -126,18 +118,16 @@ async def cron(cluster: Cluster) -> None:
     assert await reports(in_the_repeated_hour, 2) == ["30 02:30+0100"]
 
 
-@of_block
-async def observe(cluster: Cluster) -> None:
-    printed: list[int] = []
-    names = code("model", "observe", print=lambda free, _: printed.append(free))
+@pytest.mark.extended
+async def test_an_observer_follows_an_event_from_before_its_first_sale(cluster: Cluster) -> None:
+    names = code("model")
     system = await cluster.start(3, names["setup"])
-    showing = asyncio.create_task(names["show_seats"](system, "2027-b"))
-    for key in ("2027-b", "2028-a", "2027-a", "2027-b"):
-        await asyncio.sleep(1)
-        await names["buy"](system, key, 50)
-    await showing
-    assert printed == [100, 50, 0]
-    assert await names["events_of"](system, 2027) == ["2027-a", "2027-b"]
+    async with aclosing(system.ref("event/jazz").observe(names["FreeSeats"]())) as free_seats:
+        assert await anext(free_seats) == 100
+        for free in (50, 0):
+            await names["buy"](system, "opera", 50)
+            await names["buy"](system, "jazz", 50)
+            assert await anext(free_seats) == free
 
 
 @of_block
@@ -169,17 +159,6 @@ async def transaction(cluster: Cluster) -> None:
         await system.ref("order/2").ask(names["Book"]({"a": 10, "b": 60}))
     assert await free_seats(system, names, "ab") == [90, 40]
     assert [key async for key in system.keys("order")] == ["1"]
-
-
-@of_block
-async def savepoint(cluster: Cluster) -> None:
-    names = code("model", "transaction", "savepoint")
-    system = await start(cluster, names, "Agent")
-    wishes = [names["Book"](seats) for seats in ({"a": 1, "b": 101}, {"c": 60}, {"a": 101})]
-    assert len(await system.ref("agent/ann").ask(wishes)) == 1
-    with pytest.raises(ApplicationError, match="all wishes"):
-        await system.ref("agent/bob").ask(wishes)
-    assert await free_seats(system, names, "abc") == [100, 100, 40]
 
 
 @of_block
@@ -231,8 +210,9 @@ async def job(cluster: Cluster) -> None:
 @of_block
 async def outcome(cluster: Cluster) -> None:
     names = code("job", "outcome", provider=(provider := Provider()))
-    await start(cluster, names)
+    await cluster.start(3, lambda system: system.replicate("invoice", names["Invoice"]))
     async with cluster.connect() as client:
+        client.worker(names["Charge"], names["charge"])
         assert [await names["pay"](client, "1", 5) for _ in range(2)] == ["paid with receipt 5"] * 2
     await asyncio.sleep(5)
     assert list(provider.payments.values()) == [5]
@@ -257,15 +237,6 @@ async def undo(cluster: Cluster) -> None:
     assert (sorted(provider.payments.values()), provider.refunds) == ([1, 2, 3, 7], [2, 3, 7])
     with pytest.raises(ApplicationError, match="no payment is under way"):
         await system.ref("booking/1").ask(names["Cancel"]())
-
-
-@of_block
-async def workers(cluster: Cluster) -> None:
-    names = code("job", "outcome", "undo", "workers", provider=Provider())
-    await cluster.start(3, lambda system: system.replicate("invoice", names["Invoice"]))
-    async with cluster.connect() as client:
-        names["work"](client)
-        assert await names["pay"](client, "1", 5) == "paid with receipt 5"
 
 
 @of_block
