@@ -151,7 +151,7 @@ class ReadPauses(MeshObserver):
         now = self._node.loop.time()
         delays: dict[str, str] = {}
         for connection, pause in self._heard.items():
-            if connection.bytes_confirmed >= pause.queued_bytes:
+            if connection.deliveries.confirmed_bytes >= pause.queued_bytes:
                 pause.queued_bytes = connection.out.queued_bytes
                 pause.queued_at = now
             elif now - pause.queued_at >= DELAY_SECONDS:

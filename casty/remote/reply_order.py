@@ -11,7 +11,8 @@ import heapq
 import itertools
 from dataclasses import dataclass, field
 
-from casty.network.connection import Connection, Position
+from casty.network.connection import Connection
+from casty.network.deliveries import Position
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.network.send_queue import BACKLOG_MAX
@@ -48,9 +49,10 @@ class ReplyOrder(MeshObserver):
     def send(self, connection: Connection, frame: bytes, asked: str) -> None:
         """Send an answer after the messages of the actor at `asked`, and those of the actor that answers."""
         route = self._chosen.get(connection.node_id)
-        if route is not None and route.last_sends and route is not connection:
-            last = max(route.last_sends.get(actor, (0, 0)) for actor in (asked, *current_actor.get()[:1]))
-            if not route.has_confirmed(last) and route.boot_id == connection.boot_id:
+        if route is not None and route.deliveries.last_sends and route is not connection:
+            last_sends = route.deliveries.last_sends
+            last = max(last_sends.get(actor, (0, 0)) for actor in (asked, *current_actor.get()[:1]))
+            if not route.deliveries.has_confirmed(last) and route.boot_id == connection.boot_id:
                 self._delay(route, last, connection, frame)
                 return
         connection.out.send(frame, flush=connection.is_single)
@@ -59,7 +61,7 @@ class ReplyOrder(MeshObserver):
         delayed = self._delayed.setdefault(route, _Delayed())
         heapq.heappush(delayed.replies, (last, next(self._numbers), connection, frame))
         if delayed.requested < last[0]:
-            delayed.requested = route.messages_sent
+            delayed.requested = route.deliveries.sent
             self._mesh.pings.request_confirmation(route)
         connection.delayed_bytes += len(frame)
         if connection.delayed_bytes >= BACKLOG_MAX and not connection.is_closed:
@@ -71,7 +73,7 @@ class ReplyOrder(MeshObserver):
         delayed = self._delayed.get(route)
         if delayed is None:
             return
-        while delayed.replies and (route.lost or route.has_confirmed(delayed.replies[0][0])):
+        while delayed.replies and (route.lost or route.deliveries.has_confirmed(delayed.replies[0][0])):
             _, _, connection, frame = heapq.heappop(delayed.replies)
             connection.delayed_bytes -= len(frame)
             connection.send(frame)
@@ -83,6 +85,5 @@ class ReplyOrder(MeshObserver):
 
     def _forget_confirmed(self) -> None:
         for route in self._chosen.values():
-            if route.last_sends:
-                sends = route.last_sends.items()
-                route.last_sends = {actor: last for actor, last in sends if not route.has_confirmed(last)}
+            if route.deliveries.last_sends:
+                route.deliveries.forget_confirmed()

@@ -283,7 +283,8 @@ class LinkedHub(hub.Hub, MeshObserver):
     def _read(self, link: _Link, connection: Connection, message: Any) -> None:
         match message:
             case ["message", str(topic), bytes(data)]:
-                connection.has_received_messages = True
+                if not connection.deliveries.has_received:
+                    connection.deliveries.record_received()
                 if topic in self.audiences:
                     self._receive(connection, topic, data)
             case ["join", str(topic), str(name)] if name not in link.topics.get(topic, ()):

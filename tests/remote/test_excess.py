@@ -112,7 +112,7 @@ async def test_a_tls_connection_that_is_not_read_stays_open_and_loses_nothing(tm
         remote = b.ref("bounded", node="a")
         sent = await send_until_refused(remote)
         pause.go.set()
-        await until(lambda: dialled(b, "a").messages_confirmed == len(sent))
+        await until(lambda: dialled(b, "a").deliveries.confirmed == len(sent))
         assert [number for number, _ in await local.ask("list", timeout=60)] == sent
 
 
