@@ -61,12 +61,12 @@ class LightClients:
             if connection.out.is_paused:
                 connection.out.check_progress()
             if connection.is_behind:
-                connection.pinged_at = None
+                connection.forget_ping()
                 # The client's own ping waits behind its requests, so it needs another sign of life.
                 connection.send(self._node.wire.encode(Ping(id=0, pong=False)), flush=True)
             elif connection.pinged_at is None:
                 if now - connection.heard_at >= PING_SECONDS:
-                    connection.pinged_at = now
+                    connection.await_answer(now)
                     connection.send(self._node.wire.encode(Ping(id=0, pong=False)))
                 elif connection.peer_needs_sign_of_life:
                     connection.send(self._node.wire.encode(Ping(id=0, pong=False)))

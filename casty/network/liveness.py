@@ -55,14 +55,14 @@ class Liveness:
             self._pings.request_confirmation(connection)
             record_contact(connection.node_id, now)
             if connection.is_behind:
-                connection.pinged_at = None
+                connection.forget_ping()
                 self._pings.report_progress(connection)  # this also shows the peer that this node is alive
                 continue
             silent = now - connection.heard_at
             if connection.out.is_paused and self._is_checked_elsewhere(connection):
-                connection.pinged_at = None
-            elif connection.pinged_at is not None and blocked > TICK_SECONDS:
-                connection.pinged_at += blocked  # the answer may wait unread
+                connection.forget_ping()
+            elif blocked > TICK_SECONDS:
+                connection.extend_wait(blocked)  # the answer may wait unread
             if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - PING_SECONDS:
                 text = f"node {connection.node_id} has been silent for {silent:.1f} s"
                 about = ("silent", connection.node_id)
@@ -70,7 +70,7 @@ class Liveness:
                 connection.abort()
             elif silent >= PING_SECONDS:
                 # The time counts from the ping, because this node itself may have been blocked until now.
-                connection.pinged_at = connection.pinged_at or now
+                connection.await_answer(now)
                 connection.send(ping, flush=True)
             elif connection.peer_needs_sign_of_life:
                 connection.send(ping, flush=True)
