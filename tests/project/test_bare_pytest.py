@@ -50,6 +50,75 @@ def test_an_explicit_selection_loses_no_tests(checkout: pytest.Pytester, argumen
     result.stdout.no_fnmatch_line("*quick tests*")
 
 
+OVERLAPPING_TESTS = """
+import time, pytest
+
+@pytest.mark.parametrize("number", [pytest.param(n, marks=pytest.mark.alone) for n in (0, 1)] + [2, 3, 4, 5])
+def test_overlap(number, pytestconfig):
+    began = time.monotonic()
+    time.sleep(0.3)
+    (pytestconfig.rootpath / f"{number}.span").write_text(f"{began} {time.monotonic()}")
+"""
+
+
+def test_no_other_test_runs_beside_one_that_is_marked_alone(checkout: pytest.Pytester) -> None:
+    checkout.makepyfile(**{"tests/test_overlap": OVERLAPPING_TESTS})
+    checkout.runpytest_subprocess("-n3", "--dist=worksteal", "tests/test_overlap.py").assert_outcomes(passed=6)
+    spans = [[*map(float, (checkout.path / f"{number}.span").read_text().split())] for number in range(6)]
+    for began, ended in spans[:2]:
+        assert [span for span in spans if span[0] < ended and began < span[1]] == [[began, ended]]
+
+
+INTERRUPTED_TESTS = """
+import os, signal, time
+
+def test_passes(): pass
+
+def test_is_interrupted_once(pytestconfig):
+    if not os.path.exists("interrupted"):
+        open("interrupted", "w").close()
+        os.kill(os.getppid() if hasattr(pytestconfig, "workerinput") else os.getpid(), signal.SIGINT)
+        time.sleep(60)
+
+def test_is_not_reached(): pass
+"""
+
+
+@pytest.mark.slow_except("-n0")
+@pytest.mark.parametrize("workers", ["-n0", "-n1"])
+def test_last_failed_resumes_an_interrupted_run(checkout: pytest.Pytester, workers: str) -> None:
+    checkout.makepyfile(**{"tests/test_interrupted": INTERRUPTED_TESTS})
+    assert (
+        checkout.runpytest_subprocess(workers, "tests/test_interrupted.py").ret == pytest.ExitCode.INTERRUPTED
+    )
+    result = checkout.runpytest_subprocess("--last-failed", "--verbose")
+    result.assert_outcomes(passed=2)
+    result.stdout.no_fnmatch_line("*test_passes*")
+
+
+@pytest.mark.parametrize("ci", ["", "true"], ids=["contributor", "ci"])
+def test_only_ci_installs_the_programs_that_the_selected_tests_need(checkout, monkeypatch, ci: str) -> None:
+    programs = checkout.mkdir("programs")
+    scripts = {"sudo": 'exec "$@"', "apt-get": f'echo "$*" >>apt.log; /bin/cp "$0" "{programs}/etcd"'}
+    for name, script in scripts.items():
+        (programs / name).write_text(f"#!/bin/sh\n{script}")
+        (programs / name).chmod(0o755)
+    (programs / "env").symlink_to(shutil.which("env"))
+    monkeypatch.setenv("PATH", str(programs))
+    monkeypatch.setenv("CI", ci)
+    tests = "".join(f"@pytest.mark.needs('{name}')\ndef test_{name}(): pass\n" for name in ("etcd", "wine"))
+    checkout.makepyfile(**{"tests/test_needs": f"import pytest\n{tests}"})
+
+    result = checkout.runpytest_subprocess("--check-needs", "-k", "test_etcd")
+    if ci:
+        result.assert_outcomes(passed=1)
+        assert (checkout.path / "apt.log").read_text().endswith("--no-install-recommends etcd-server\n")
+    else:
+        assert result.ret == 1
+        result.stdout.fnmatch_lines(["*apt-get install etcd-server*"])
+        assert not (checkout.path / "apt.log").exists()
+
+
 def test_missing_packages_cause_one_message(checkout: pytest.Pytester) -> None:
     pyproject = checkout.path / "pyproject.toml"
     pyproject.write_text(pyproject.read_text().replace("\ndev = [", '\ndev = ["absent-a>=1", "absent-b",'))
