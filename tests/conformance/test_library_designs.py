@@ -2,7 +2,7 @@
 
 When the suite accuses a correct library, add its design to `library_adapter.py`, to `DESIGNS` and to the table
 in `conformance/LIBRARIES.md`. If random trials rarely show the accusation, also add its steps to `PLANS`.
-`.ci/full library_designs` runs many more trials.
+tests/runs/test_suite.py runs many more trials.
 """
 
 from __future__ import annotations

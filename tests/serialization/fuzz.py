@@ -1,7 +1,7 @@
 """Fuzz everything that reads encoded values: `python -m tests.serialization.fuzz CORPUS [OPTION ...]`.
 
 CORPUS is a directory, which is seeded if it is missing or empty. The options are those of libFuzzer. This needs
-atheris, which the nox session `fuzz` installs.
+atheris, which tests/runs/test_environments.py installs.
 """
 
 from __future__ import annotations

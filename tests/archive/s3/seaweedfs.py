@@ -28,7 +28,7 @@ def find_program() -> str:
     """Return the path of SeaweedFS's program `weed`, which is named in CASTY_WEED or found on the PATH."""
     program = shutil.which(os.environ.get("CASTY_WEED", "weed"))
     if program is None:
-        raise FileNotFoundError("SeaweedFS is not installed; run `.ci/full s3`, or put `weed` on the PATH")
+        raise FileNotFoundError("SeaweedFS is not installed; put `weed` on the PATH, or run `.ci/full -k s3`")
     return program
 
 
