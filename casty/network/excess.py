@@ -60,9 +60,9 @@ class Excess:
         self._is_resume_due = False
         self._context = contextvars.copy_context()
 
-    def charge(self, connection: Connection, frame: Frame) -> Callable[[], None]:
-        """Count the message in the connection's current frame, and return the function that releases it."""
-        size = connection.payload_bytes + ENTRY_BYTES
+    def charge(self, connection: Connection, frame: Frame, context_bytes: int) -> Callable[[], None]:
+        """Count a frame's message and its propagated context, and return the function that releases it."""
+        size = len(frame.payload) + context_bytes + ENTRY_BYTES
         if connection.is_limited:
             # A few bytes can decode to many objects, even in a frame that admission control finds cheap.
             size += VALUE_BYTES * exact_decoding_cost(frame.payload, PEER_BYTES_MAX // VALUE_BYTES)

@@ -159,6 +159,8 @@ class Quota:
     """The limit for decoding one value (spec CLIENT-6); None for a member or an administrator."""
     unsent_bytes: int = 0
     """The size of the responses held back because the peer is not reading."""
+    delayed_bytes: int = 0
+    """The size of the replies that wait for a confirmation on another connection (spec MSG-17)."""
     admitted: tuple[Usage, int] | None = None
     """Where to charge the most recently admitted ask, and its size in bytes."""
     asks: dict[Ask, tuple[Usage, int]] = field(default_factory=dict[Ask, tuple[Usage, int]])
@@ -173,6 +175,10 @@ class Quota:
 
     def record_unsent(self, size: int) -> None:
         self.unsent_bytes = size
+
+    def add_delayed(self, size: int) -> None:
+        """Count a reply that `ReplyOrder` delays, or release it if `size` is negative."""
+        self.delayed_bytes += size
 
     def begin_ask(self, ask: Ask) -> None:
         """Charge the most recently admitted ask to the quota until `end_ask` is called."""

@@ -63,8 +63,9 @@ class ReplyOrder(MeshObserver):
         if delayed.requested < last[0]:
             delayed.requested = route.deliveries.sent
             self._mesh.pings.request_confirmation(route)
-        connection.delayed_bytes += len(frame)
-        if connection.delayed_bytes >= BACKLOG_MAX and not connection.is_closed:
+        # The send queue's limit cannot see these replies, so a peer that never confirms could exhaust memory.
+        connection.quota.add_delayed(len(frame))
+        if connection.quota.delayed_bytes >= BACKLOG_MAX and not connection.is_closed:
             self._mesh.peer_stalled(connection)
             connection.abort()
 
@@ -75,7 +76,7 @@ class ReplyOrder(MeshObserver):
             return
         while delayed.replies and (route.lost or route.deliveries.has_confirmed(delayed.replies[0][0])):
             _, _, connection, frame = heapq.heappop(delayed.replies)
-            connection.delayed_bytes -= len(frame)
+            connection.quota.add_delayed(-len(frame))
             connection.send(frame)
         if not delayed.replies:
             del self._delayed[route]
