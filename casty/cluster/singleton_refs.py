@@ -186,6 +186,7 @@ class SingletonRoutes:
             except StorageError as error:
                 text = f"singleton {name} is no longer reachable: {error}"
                 raise ActorStoppedError(text).with_effect("no") from None
+            # The tick drops idle routes. One kept from an earlier attempt might no longer be advanced.
             route = self.to(name)
             incarnation = route.incarnation
             reply: Awaitable[Any] | None
@@ -197,8 +198,11 @@ class SingletonRoutes:
                 try:
                     return await reply
                 except (ActorNotFoundError, ActorStoppedError) as error:
+                    # Retrying a message that may have been handled could run it twice. A stopping instance
+                    # that asks itself would only reach itself again, until its timeout.
                     if error.effect != "no" or route.is_called_by_instance():
                         raise
+                # Another call may have found the successor meanwhile, which this failure says nothing about.
                 if route.incarnation is incarnation:
                     route.forget_instance()
             if seconds_left() == 0.0:
@@ -450,6 +454,7 @@ class Route:
             call = next(iter(self._waiting))
             instance = self._instance(is_send=call.is_send)
             if instance is None:
+                # An ask further back might be able to begin, but it would overtake this call.
                 self._search_if_needed()
                 return
             self._begin(call, instance)
