@@ -172,7 +172,7 @@ if sys.platform != "win32":
             return False
         return False
 
-else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
+else:  # pragma: no cover (measured on Linux; `.ci/wine` runs this branch)
     import ctypes  # noqa: TID251
     import msvcrt
     import struct

@@ -140,7 +140,7 @@ if sys.platform != "win32":
         readable, _, _ = select.select([descriptor], [], [], timeout)
         return bool(readable)
 
-else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
+else:  # pragma: no cover (measured on Linux; `.ci/wine` runs this branch)
     import ctypes  # noqa: TID251
     import io
     import msvcrt

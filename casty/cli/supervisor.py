@@ -137,7 +137,7 @@ if sys.platform != "win32":
                     _send(pid, signal.SIGTERM)
                     _send(pid, signal.SIGCONT)
 
-else:  # pragma: no cover (measured on Linux; `.ci/full windows` runs this branch)
+else:  # pragma: no cover (measured on Linux; `.ci/wine` runs this branch)
     import queue
     import threading
     from ctypes.wintypes import DWORD, HANDLE  # noqa: TID251
