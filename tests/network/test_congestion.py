@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from itertools import batched
 
 import pytest
 
@@ -19,7 +20,7 @@ from tests.network.inside import mesh_of, node_of, routes_of
 from tests.raft_host.inside import raft_host_of
 from tests.remote.inside import messaging_of
 from tests.support import until_it_waits
-from tests.support.peers import Listener, congested, dialling, peer_of
+from tests.support.peers import Listener, congested, dialling, frame, peer_of
 from tests.support.steady_loop import block
 
 
@@ -158,6 +159,25 @@ async def test_senders_keep_waiting_while_the_replies_of_the_peer_arrive() -> No
             peer.say(p.ASK_RES, "", {"id": request.payload["id"], "value": None})
             await asyncio.sleep(1)
         await replies
+        assert not waiting.done()
+        peer.close()
+        await waiting
+
+
+async def test_senders_keep_waiting_while_one_reply_of_the_peer_arrives_slowly() -> None:
+    """[ACTOR-4] MSG-10: A busy asker, or a slow link, takes twice `STALL_SECONDS` for a single reply."""
+    async with dialling() as (a, peer, _):
+        ref = a.ref("x", node="peer")
+        reply = asyncio.create_task(ref.ask(b"", timeout=None))
+        request = await peer.next_of(p.ASK_REQ)
+        peer.stop_reading()
+        await ref.send(bytes(2 << 20))
+        waiting = asyncio.create_task(ref.send(b""))
+        response = frame(p.ASK_RES, "", {"id": request.payload["id"], "value": bytes(20_000)})
+        for piece in batched(response, 1000):
+            peer.send(bytes(piece))
+            await asyncio.sleep(1)
+        assert await reply == bytes(20_000)
         assert not waiting.done()
         peer.close()
         await waiting
