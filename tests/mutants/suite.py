@@ -161,8 +161,12 @@ def run(
     mutant: Mutant,
     scale: float,
     build: Callable[[Mutant, Path], Settings] = build_casty_node,
+    **options: float,
 ) -> Result:
-    """Build one mutant, and run the cases that must kill it or, if it is benign, that it must pass."""
+    """Build one mutant, and run the cases that must kill it or, if it is benign, that it must pass.
+
+    `options` are further fields of `Settings`.
+    """
     cases = load()
     with ExitStack() as cleanup:
         folder = Path(tempfile.mkdtemp(prefix="conformance-mutant-"))
@@ -173,6 +177,7 @@ def run(
             seed=mutant.name,
             scale=scale,
             reference=REFERENCE,
+            **options,
         )
         layers = mutant.layers or (Layer.SCRIPTED,)
         ids = mutant.killed_by or [

@@ -87,9 +87,9 @@ def test_the_library_profile_kills_it(table: str, mutant: Mutant) -> None:
     assert result and library.is_found(mutant.name, result.failure), library.describe(mutant.name, result)
 
 
-def check_with_suite(table: str, mutant: Mutant) -> None:
+def check_with_suite(table: str, mutant: Mutant, **options: float) -> None:
     mutant = replace(mutant, breaks_safety=table == "javascript")
-    result = suite.run(mutant, measure_time_scale(), build=NODES[table])
+    result = suite.run(mutant, measure_time_scale(), build=NODES[table], **options)
     assert not result.wrong, "\n".join([*(f"{it.case} {it.state}" for it in result.wrong), *result.remarks])
 
 
@@ -108,4 +108,5 @@ def test_the_suite_kills_it_in_another_design(table: str, mutant: Mutant) -> Non
 @needs_faults
 @for_each([(table, mutant) for table, mutant in list_mutants(*NODES) if not mutant.killed_by])
 def test_the_suite_accepts_a_benign_change(table: str, mutant: Mutant) -> None:
-    check_with_suite(table, mutant)
+    """Casty's variants get short random searches, as Casty itself does in `.ci/run`."""
+    check_with_suite(table, mutant, **{"model_seconds": 6} if table == "suite" else {})
