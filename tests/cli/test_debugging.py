@@ -13,7 +13,7 @@ from tests.cli.test_dev import dev
 
 pytestmark = pytest.mark.processes
 
-COUNTER = """
+COUNTER = """\
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
 
 
