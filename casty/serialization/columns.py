@@ -229,6 +229,12 @@ class ColumnWriter:
         fields = list(zip((describe_in_command if encoder.is_command else describe)(codec), parts, strict=True))
         if encoder.is_stored and not _fit_annotations(fields, field_checks(codec)):
             return None
+        marks = [self._mark_defaults(field, part) for field, part in fields]
+        for (field, part), flags in zip(fields, marks, strict=True):
+            # Equal values can have different bytes, as 0.0 and -0.0 do, but a column has only one default.
+            # The other rows would lose their mark, and a version without the field could not skip it.
+            if field.packed_default is None and not encoder.have_same_bytes(compress(part, flags)):
+                return None
         if not codec.round_trips:
             encoder.to_try.add(object)
         if encoder.is_stored and is_mutable(codec):
@@ -237,7 +243,10 @@ class ColumnWriter:
             encoder.models.extend(items)
         names = [codec.name, *(field.stored_name for field, _ in fields)]
         encoder.spend(len(items) * sum(map(len, names)))
-        lowered = [self._field(field, part, depth + 3, records + 1) for field, part in fields]
+        lowered = [
+            self._field(field, part, flags, depth + 3, records + 1)
+            for (field, part), flags in zip(fields, marks, strict=True)
+        ]
         if isinstance(codec, PydanticCodec) and (unset := codec.unset_in_each(items)):
             names.append(UNSET)
             lowered.append([UNSET, ["values", unset]])
@@ -248,20 +257,24 @@ class ColumnWriter:
         self._padding += padding_for(len(items), names)
         return ["dataclass", codec.name, lowered]
 
-    def _field(self, field: Field, values: list[Any], depth: int, records: int) -> list[object]:
-        """Lower one field of many records, and mark the rows that have its default (COMMIT-8)."""
-        default = ABSENT if self._has_shared(values) else field.default
+    def _mark_defaults(self, field: Field, values: list[Any]) -> list[bool]:
+        """Return whether each value is the field's default, or an empty list if none can count as one."""
+        default = field.default
+        if default is ABSENT or self._has_shared(values):
+            return []
         kind = type(default)
+        differs = may_differ if field.packed_default is None else ne  # `!=` raises for a numpy array
+        return [type(each) is kind and not differs(each, default) for each in values]
+
+    def _field(
+        self, field: Field, values: list[Any], flags: list[bool], depth: int, records: int
+    ) -> list[object]:
+        """Lower one field of many records. `flags` marks the rows that have its default (COMMIT-8)."""
         data = field.packed_default
-        differs = may_differ if data is None else ne  # `!=` raises if the value holds a numpy array
-        flags = (
-            [] if default is ABSENT else [type(each) is kind and not differs(each, default) for each in values]
-        )
         if data is None and any(flags):
-            # Equal values can have different bytes, as 0.0 and -0.0 do, but a column has only one default.
             packed = [self._encoder.pack_default(value, depth) for value in compress(values, flags)]
             data = packed[0]
-            if packed.count(data) < len(packed):
+            if packed.count(data) < len(packed):  # some hold shared objects, which no other row may get
                 is_same = map(data.__eq__, packed)
                 flags = [flag and next(is_same) for flag in flags]
         if data is None or len(data) > p.OPTIONAL_BYTES_MAX or not any(flags):
