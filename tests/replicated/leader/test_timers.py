@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 
@@ -11,7 +13,7 @@ import pytest
 from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.replicated.store.keys import DUE_KEYS_MAX
 from casty.testing import Cluster
-from tests.replicated.inside import host_of, pause, stored
+from tests.replicated.inside import engine_of, host_of, pause, stored
 from tests.replicated.scripts import (
     ADD,
     COUNT,
@@ -27,6 +29,7 @@ from tests.replicated.scripts import (
     setup,
 )
 from tests.support import seeds
+from tests.support.steady_loop import block
 
 
 @pytest.mark.slow
@@ -58,6 +61,38 @@ async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     assert 500 <= fired[2][1] < 500.1
     outbox = await world.operate("outbox")
     assert (outbox["timers"], outbox["dead"]) == (1, 1)
+
+
+@dataclass(frozen=True)
+class Loop:
+    pass
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("failing_actors")
+async def test_a_timer_does_not_wait_for_each_of_many_timers_that_loop(cluster: Cluster) -> None:
+    """[ACTOR-85] Each of them would hold the leader for a whole `transaction_timeout`."""
+    fired: list[str] = []
+
+    class Alarm(ReplicatedActor[Loop | str]):
+        async def receive(self, msg: Loop | str, ctx: ReplicatedContext[Loop | str]) -> None:
+            match msg:
+                case Loop():
+                    fired.append("loop")
+                    block(0.25)
+                    engine_of(system).time_limit.interrupt(sys._getframe())  # virtual time has no signals
+                case "ring":
+                    fired.append("ring")
+                case _:
+                    ctx.send_after(1, Loop() if msg == "bad" else "ring")
+                    ctx.reply(None)
+
+    system = await cluster.start(1, lambda system: system.replicate("alarm", Alarm))
+    await asyncio.gather(*(system.ref(f"alarm/{number}").ask("bad") for number in range(20)))
+    await asyncio.sleep(0.01)
+    await system.ref("alarm/good").ask("good")
+    await asyncio.sleep(10)
+    assert fired.index("ring") in (1, 2)  # a retry in the background may come in between
 
 
 @pytest.mark.extended
