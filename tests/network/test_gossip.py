@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Any
 
 from casty import DistributedActorSystem
 from casty.base import _protocol as p
+from casty.network.mesh import PEER_LIST_SECONDS
 from casty.raft.types import ServerId, StoreId
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, cluster, dialled, free_port, meshed, until, within
 from tests.network.inside import address_book_of, identity_of, mesh_of, node_of
-from tests.support.peers import Listener, peer_of
+from tests.support.peers import Listener, Peer, peer_of
 
 
 async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> None:
@@ -108,3 +111,21 @@ async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
         await until(lambda: not one.peers)
         address_book_of(one)._forget(node_of(one).loop.time() + 1e6)
         assert set(dict(address_book_of(one).known())) == {"n2"}
+
+
+async def test_a_member_repeats_its_peer_list_to_a_non_member_of_its_cluster() -> None:
+    """[ACTOR-137] Two non-members that forgot each other during a long partition would never dial again."""
+
+    async def receive_peer_list(peer: Peer) -> None:
+        while True:
+            with suppress(TimeoutError):
+                if "peers" in (await peer.next_of(p.PEER_LIST)).payload:
+                    return
+
+    async with cluster(1) as (member,):
+        await member.wait_ready()
+        async with peer_of(member, "probe", greet=False) as probe:
+            hello = await probe.greet()
+        async with peer_of(member, "non-member", client_of=hello.payload["cluster_id"]) as peer:
+            for _ in range(2):
+                await asyncio.wait_for(receive_peer_list(peer), PEER_LIST_SECONDS + 1)

@@ -29,7 +29,6 @@ from tests.replicated.scripts import (
     setup,
 )
 from tests.support import seeds
-from tests.support.steady_loop import block
 
 
 @pytest.mark.slow
@@ -79,8 +78,9 @@ async def test_a_timer_does_not_wait_for_each_of_many_timers_that_loop(cluster: 
             match msg:
                 case Loop():
                     fired.append("loop")
-                    block(0.25)
-                    engine_of(system).time_limit.interrupt(sys._getframe())  # virtual time has no signals
+                    cluster.computers.programs[host_of(cluster, "n1")].process.loop.work(0.25)
+                    # Virtual time has no signals, so this does what the alarm of the time limit would.
+                    engine_of(cluster.systems["n1"]).time_limit.interrupt(sys._getframe())
                 case "ring":
                     fired.append("ring")
                 case _:
@@ -92,7 +92,7 @@ async def test_a_timer_does_not_wait_for_each_of_many_timers_that_loop(cluster: 
     await asyncio.sleep(0.01)
     await system.ref("alarm/good").ask("good")
     await asyncio.sleep(10)
-    assert fired.index("ring") in (1, 2)  # a retry in the background may come in between
+    assert "ring" in fired[1:3]  # a retry in the background may come in between
 
 
 @pytest.mark.extended
