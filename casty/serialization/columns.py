@@ -141,7 +141,21 @@ class ColumnWriter:
         # The tags follow the order of the values, so that equal values have equal bytes.
         others = [kind for kind in dict.fromkeys(types) if kind not in PLAIN]
         tag_of = dict.fromkeys(PLAIN, len(others)) | {kind: tag for tag, kind in enumerate(others)}
-        tags = bytes(map(tag_of.__getitem__, types))
+        return self._split(items, bytes(map(tag_of.__getitem__, types)), count, depth, records)
+
+    def _split_by_default(
+        self, items: list[Any], flags: list[bool], forms: list[bytes], depth: int, records: int
+    ) -> Column | None:
+        """Lower records in one column for each form of a default. `forms` has those of the flagged rows."""
+        tag_of = {form: tag for tag, form in enumerate(dict.fromkeys(forms))}
+        if len(tag_of) > UNION_COLUMNS_MAX:
+            return None
+        flagged = map(tag_of.__getitem__, forms)
+        tags = bytes(next(flagged) if flag else 0 for flag in flags)
+        return self._split(items, tags, len(tag_of), depth, records)
+
+    def _split(self, items: list[Any], tags: bytes, count: int, depth: int, records: int) -> Column:
+        """Lower each value in the one of `count` columns that its tag names."""
         selectors = (tags.translate(bytes(tag) + b"\x01" + bytes(255 - tag)) for tag in range(count))
         parts = [list(compress(items, selector)) for selector in selectors]
         columns = [self._column(part, depth, records) for part in parts]
@@ -233,8 +247,10 @@ class ColumnWriter:
         for (field, part), flags in zip(fields, marks, strict=True):
             # Equal values can have different bytes, as 0.0 and -0.0 do, but a column has only one default.
             # The other rows would lose their mark, and a version without the field could not skip it.
-            if field.packed_default is None and not encoder.have_same_bytes(compress(part, flags)):
-                return None
+            if field.packed_default is None and any(flags):
+                forms = encoder.predict_defaults(compress(part, flags))
+                if len(set(forms)) > 1:
+                    return self._split_by_default(items, flags, forms, depth, records)
         if not codec.round_trips:
             encoder.to_try.add(object)
         if encoder.is_stored and is_mutable(codec):

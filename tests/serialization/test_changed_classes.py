@@ -112,8 +112,8 @@ EDITS = {
     "remove a field at its default, which has two forms among many records": Edit(
         record("parts: list", "b: float = 0.0"),
         record("parts: list"),
-        "Item([Item([], zero) for zero in (0.0, -0.0) * 3])",
-        f"Item(parts=[{', '.join(['Item(parts=[])'] * 6)}])",
+        "Item([Item([], zero) for zero in (0.0, -0.0) * 6 + (-0.0,)])",
+        f"Item(parts=[{', '.join(['Item(parts=[])'] * 13)}])",
     ),
     "change a default": Edit(AB, record("a: str", "b: int = 5"), X, "Item(a='x', b=0)"),
     "rename a field, stored_as": Edit(A, "@stored_as(c='a')\n" + record("c: str"), X, "Item(c='x')"),
