@@ -130,6 +130,11 @@ class FrameDecoder:
         """The number of bytes received but not yet returned in a frame."""
         return len(self._buffer) - self._start
 
+    @property
+    def next_type(self) -> int | None:
+        """The type of the frame whose first bytes are buffered, or None if there is none."""
+        return self._buffer[self._start] if self.buffered_bytes else None
+
     def receive_eof(self) -> str | None:
         """Describe the truncated frame at the end of the stream, or return None if the stream ended cleanly.
 

@@ -164,6 +164,20 @@ async def test_senders_keep_waiting_while_the_replies_of_the_peer_arrive() -> No
         await waiting
 
 
+async def test_senders_fail_although_other_frames_of_the_peer_arrive_in_pieces() -> None:
+    """MSG-10: Only a reply explains why the peer does not read."""
+    async with dialling() as (a, peer, _):
+        peer.stop_reading()
+        ref = a.ref("x", node="peer")
+        await ref.send(bytes(2 << 20))
+        waiting = asyncio.create_task(ref.send(b""))
+        for byte in frame(p.PING, "", {"id": 0, "pong": True})[:15]:
+            peer.send(bytes([byte]))
+            await asyncio.sleep(1)
+        with pytest.raises(NotSentError, match="has read nothing"):
+            waiting.result()
+
+
 async def test_senders_keep_waiting_while_one_reply_of_the_peer_arrives_slowly() -> None:
     """[ACTOR-4] MSG-10: A busy asker, or a slow link, takes twice `STALL_SECONDS` for a single reply."""
     async with dialling() as (a, peer, _):
