@@ -66,7 +66,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         return
     names = {name for item in session.items for marker in item.iter_markers("needs") for name in marker.args}
     if os.environ.get("CI"):
-        needs.install(names)
+        names -= needs.install(names)  # only a new process will see them, because the probes are cached
     if missing := sorted(filter(needs.why_missing, names)):
         lines = [f"{needs.why_missing(name)}\n    {needs.NEEDS[name].get}" for name in missing]
         pytest.exit("\n".join(["some tests cannot run. CI=true installs Debian's packages.", *lines]), 1)
