@@ -172,7 +172,12 @@ def _replay(simulator: Simulator, seed: int) -> int:
 
 def _run_until_failure(simulator: Simulator, seeds: Iterable[int]) -> int:
     for seed in seeds:
-        if (outcome := _run(simulator, seed)).failure is not None:
+        try:
+            outcome = _run(simulator, seed)
+        except Exception as error:
+            error.add_note(f"replay it with: {simulator.command(seed)}")
+            raise
+        if outcome.failure is not None:
             print(f"seed {seed}: {outcome.verdict}\nreplay it with: {simulator.command(seed)}")
             return 1
     return 0

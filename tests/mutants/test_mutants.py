@@ -1,4 +1,4 @@
-"""Every mutant is killed by the check that its table is named after. Select some with `-k`."""
+"""Every mutant is killed by the check that its table is named after. `-k apps:` selects a table."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from tests.simulation import SIMULATORS
 from tests.support import ROOT
 from tests.support.commands import run_command
 
-SEEDS_MAX = 800
-"""The number of seeds within which a simulator must kill each mutant."""
+SEEDS_MAX = dict.fromkeys(SIMULATORS, 200) | dict.fromkeys(["core", "apps", "refactorings", "deploys"], 800)
+SEEDS_MAX |= {"log_commands": 100, "log_mistakes": 100, "graceful_stops": 40, "remote_refs": 40, "topics": 40}
+"""The number of seeds within which each simulator must kill a mutant. One that needs more has lost power."""
 NODES = {
     "suite": suite.build_casty_node,
     "tutorial": suite.build_tutorial_node,
@@ -36,7 +37,9 @@ def list_mutants(*tables: str) -> list[tuple[str, Mutant]]:
 
 
 def for_each(mutants: list[tuple[str, Mutant]]) -> pytest.MarkDecorator:
-    ids = [f"{table}: {mutant.name}" for table, mutant in mutants]
+    ids = [
+        re.sub(r"[^\w:]+", "-", f"{table}:{mutant.name}") for table, mutant in mutants
+    ]  # as `-k` accepts them
     return pytest.mark.parametrize(("table", "mutant"), mutants, ids=ids)
 
 
@@ -63,8 +66,9 @@ def test_a_simulator_kills_it(table: str, mutant: Mutant, mutated_library: Path,
 
     if mutant.seeds is not None and search(str(mutant.seeds - 1)) is not None:
         return
-    seed = search(f"0..{SEEDS_MAX}")
-    assert seed is not None, f"the mutant survived {SEEDS_MAX} seeds"
+    seed = search(f"0..{SEEDS_MAX[table]}")
+    assert seed is not None, f"the mutant survived {SEEDS_MAX[table]} seeds"
+    run_command(f"python tools/simulate.py {table} {seed} --until-failure")  # without the mutant, it must pass
     if pytestconfig.getoption("--record-seeds"):
         record_seeds(path_of(table), mutant.name, seed + 1)
 

@@ -104,10 +104,13 @@ def test_the_node_passes(arguments: str, run_suite: Run) -> None:
 @needs_faults
 @pytest.mark.parametrize(
     ("design", "options"),
-    [quick("rpc-style", "rpc-style", f"{NO_SKIPS} E-19 E-20 E-55 R-16 R-19 R-68"), slow("as-printed", "", "")],
+    [
+        quick("rpc-style", "rpc-style", f"{NO_SKIPS} E-19 E-20 E-55 R-16 R-19 R-68"),
+        *(slow(f"whole-{design or 'node'}", design, "") for design in ("", "rpc-style", "library-style")),
+    ],
 )
 def test_the_node_of_the_tutorial_passes(design: str, options: str, run_suite: Run, tmp_path: Path) -> None:
-    """The quick cases are sensitive to a node's design. `tests/mutants` runs the whole level on each design."""
+    """The quick cases are sensitive to a node's design."""
     run_suite(f"--level raft --workers 3 {options} -- {write_tutorial_node(tmp_path, design)}")
 
 
