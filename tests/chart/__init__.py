@@ -1,1 +1,1 @@
-"""Tests that lint and render the Helm chart. They need Helm, so they run only when named, as tests/runs does."""
+"""Tests that lint and render the Helm chart. They need Helm, so they run only when named."""

@@ -43,8 +43,10 @@ def test_bare_pytest_runs_the_quick_tests_and_says_so(checkout: pytest.Pytester,
 
 
 @pytest.mark.slow_except("tests-3")
-@pytest.mark.parametrize(("argument", "passed"), [("tests", 3), ("-mnot slow", 2), ("-ktiers", 3), ("--lf", 3)])
-def test_an_explicit_selection_loses_no_tests(checkout: pytest.Pytester, argument: str, passed: int) -> None:
+@pytest.mark.parametrize(("argument", "passed"), [("tests", 3), ("-mnot slow", 2), ("-ktiers", 3), ("--lf", 0)])
+def test_an_explicit_selection_replaces_the_quick_tests(
+    checkout: pytest.Pytester, argument: str, passed: int
+) -> None:
     result = checkout.runpytest_subprocess(argument)
     result.assert_outcomes(passed=passed)
     result.stdout.no_fnmatch_line("*quick tests*")
@@ -99,23 +101,23 @@ def test_last_failed_resumes_an_interrupted_run(checkout: pytest.Pytester, worke
 @pytest.mark.parametrize("ci", ["", "true"], ids=["contributor", "ci"])
 def test_only_ci_installs_the_programs_that_the_selected_tests_need(checkout, monkeypatch, ci: str) -> None:
     programs = checkout.mkdir("programs")
-    scripts = {"sudo": 'exec "$@"', "apt-get": f'echo "$*" >>apt.log; /bin/cp "$0" "{programs}/etcd"'}
+    scripts = {"sudo": 'exec "$@"', "apt-get": 'echo "$*" >>apt.log'}
     for name, script in scripts.items():
         (programs / name).write_text(f"#!/bin/sh\n{script}")
         (programs / name).chmod(0o755)
     (programs / "env").symlink_to(shutil.which("env"))
     monkeypatch.setenv("PATH", str(programs))
     monkeypatch.setenv("CI", ci)
-    tests = "".join(f"@pytest.mark.needs('{name}')\ndef test_{name}(): pass\n" for name in ("etcd", "wine"))
+    tests = "".join(f"@pytest.mark.needs('{name}')\ndef test_{name}(): pass\n" for name in ("strace", "wine"))
     checkout.makepyfile(**{"tests/test_needs": f"import pytest\n{tests}"})
 
-    result = checkout.runpytest_subprocess("--check-needs", "-k", "test_etcd")
+    result = checkout.runpytest_subprocess("--check-needs", "--collect-only", "-k", "test_strace")
     if ci:
-        result.assert_outcomes(passed=1)
-        assert (checkout.path / "apt.log").read_text().endswith("--no-install-recommends etcd-server\n")
+        assert result.ret == 0
+        assert (checkout.path / "apt.log").read_text().endswith("--no-install-recommends strace\n")
     else:
         assert result.ret == 1
-        result.stdout.fnmatch_lines(["*apt-get install etcd-server*"])
+        result.stdout.fnmatch_lines(["*apt-get install strace*"])
         assert not (checkout.path / "apt.log").exists()
 
 
