@@ -33,7 +33,7 @@ async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
     """Nodes keep their votes and acknowledged entries across repeated crashes.
 
     given: three nodes compact their logs every 25 entries, and four clients send requests
-    when: six times, a random node is killed and restarts immediately
+    when: six times, a random node is killed and restarts immediately. After the traffic, so does a follower
     expect: the clients make progress; no data is lost; the trace breaks no invariant
     why: each kill interrupts a write at a different point
     """
@@ -43,4 +43,7 @@ async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
             await clients.progress(env.rng.randint(1, 12))
             await cluster.restart(env.rng.choice(cluster.names))
         await clients.progress()
+    # Under traffic, a node that starts slowly gets a snapshot, which hides the entries that it has lost.
+    _, leader = await cluster.leader()
+    await cluster.restart(env.rng.choice(cluster.others(leader)))
     await cluster.expect_consistent(clients)
