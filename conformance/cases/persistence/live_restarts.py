@@ -33,7 +33,7 @@ async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
     """Nodes keep their votes and acknowledged entries across repeated crashes.
 
     given: three nodes compact their logs every 25 entries, and four clients send requests
-    when: six times, a random node is killed and restarts immediately. After the traffic, so does a follower
+    when: six times, a random node is killed and restarts immediately; then a follower twice, without traffic
     expect: the clients make progress; no data is lost; the trace breaks no invariant
     why: each kill interrupts a write at a different point
     """
@@ -45,5 +45,9 @@ async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
         await clients.progress()
     # Under traffic, a node that starts slowly gets a snapshot, which hides the entries that it has lost.
     _, leader = await cluster.leader()
-    await cluster.restart(env.rng.choice(cluster.others(leader)))
+    follower = env.rng.choice(cluster.others(leader))
+    for number in range(2):  # it may compact its whole log after one of the writes, but not after both
+        await cluster.put("quiet", number)
+        await cluster.expect_caught_up(follower)
+        await cluster.restart(follower)
     await cluster.expect_consistent(clients)
