@@ -71,15 +71,15 @@ class NodeProcess:
                     process: Process = fork_server.start(command, environment, streams)
                 else:
                     process = await _execute(command, environment, streams)
-            except HarnessError:
+            except BaseException:
                 pipes.close()
                 raise
         pipes.started()
         try:
             description = await _await_ready(process, pipes.output, errors, ready_seconds, on_stray_line)
         except BaseException:
+            pipes.close()  # first, because a cancellation may interrupt the wait
             await _kill_group(process)
-            pipes.close()
             raise
         return cls(process, pipes, errors, description)
 
