@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 type Position = tuple[int, int]
-"""Identifies a one-way message by the number of messages and of bytes that were sent up to its end."""
+"""How many one-way messages, and how many bytes, a connection had sent by the end of a given message."""
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ def mutated_library(mutant: Mutant) -> Iterator[Path]:
 
 @for_each(list_mutants(*SIMULATORS))
 def test_a_simulator_kills_it(table: str, mutant: Mutant, mutated_library: Path, pytestconfig) -> None:
-    """The seed that the table records comes first. A change to the library may have made it miss the bug."""
+    """Try the seed that last detected the bug. If it no longer does, search for another."""
     parts = ["--only-with", ",".join(mutant.only_with)] if mutant.only_with else []
 
     def search(seeds: str) -> int | None:
