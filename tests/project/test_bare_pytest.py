@@ -52,6 +52,26 @@ def test_an_explicit_selection_replaces_the_quick_tests(
     result.stdout.no_fnmatch_line("*quick tests*")
 
 
+CLUSTER_TESTS = """
+import gc, sys, weakref
+
+clusters = weakref.WeakSet()
+
+def test_first(cluster):
+    cluster.frame = sys._getframe()  # as the traceback of an actor's failure would
+    clusters.add(cluster)
+
+def test_second():
+    gc.collect()
+    assert not clusters
+"""
+
+
+def test_a_finished_test_does_not_keep_its_cluster_in_memory(checkout: pytest.Pytester) -> None:
+    checkout.makepyfile(**{"tests/test_cluster": CLUSTER_TESTS})
+    checkout.runpytest_subprocess("tests/test_cluster.py").assert_outcomes(passed=2)
+
+
 OVERLAPPING_TESTS = """
 import time, pytest
 

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
 from casty import Client, DistributedActorSystem
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient
-from tests.replicated.scripts import World, setup
+from tests.replicated.scripts import World, registered, setup
+
+
+@pytest.fixture(autouse=True)
+def release_scripts() -> Iterator[None]:
+    """Forget the test's scripts when it ends. They are closures, and would keep its cluster in memory."""
+    count = len(registered)
+    yield
+    del registered[count:]
 
 
 @pytest.fixture

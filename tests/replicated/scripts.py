@@ -22,7 +22,7 @@ from casty.testing.cluster import Setup
 type Context = ReplicatedContext[Any]
 type Script = Callable[[Scripted, Context], object]
 
-_scripts: list[Script] = []
+registered: list[Script] = []
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,8 @@ class Read(Query[Any]):
 
 def do(script: Script) -> Do:
     """Return a message that makes `Scripted` run `script` and reply with its result."""
-    _scripts.append(script)
-    return Do(len(_scripts) - 1)
+    registered.append(script)
+    return Do(len(registered) - 1)
 
 
 def read(script: Script) -> Read:
@@ -73,7 +73,7 @@ class Scripted(ReplicatedActor[Do | Read]):
         self.rows = Table[Any, Any]()
 
     async def receive(self, msg: Do | Read, ctx: Context) -> None:
-        result = _scripts[msg.script](self, ctx)
+        result = registered[msg.script](self, ctx)
         ctx.reply(await result if inspect.isawaitable(result) else result)
 
 
