@@ -7,11 +7,15 @@ import os
 import re
 import shlex
 import sys
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from conformance.case import Layer
+from conformance.cases import load
+from conformance.suite.probe import describe
 from tests.mutants import suite, tutorial
 from tests.mutants.table import SUITE, TUTORIAL, find
 from tests.support import ROOT
@@ -98,6 +102,13 @@ def build_go_adapter(folder: Path, name: str) -> str:
 )
 def test_the_node_passes(arguments: str, run_suite: Run) -> None:
     run_suite(arguments)
+
+
+@pytest.mark.needs("node.js")
+def test_the_javascript_baseline_lists_each_case_that_needs_another_capability() -> None:
+    declared = describe(suite.REFERENCE, scale=8).caps
+    skipped = {id for id, it in load().items() if it.layer is Layer.SCRIPTED and it.capabilities - {*declared}}
+    assert skipped <= tomllib.loads((ROOT / "conformance/javascript/baseline.toml").read_text())["skip"].keys()
 
 
 @pytest.mark.alone
