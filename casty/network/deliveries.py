@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 type Position = tuple[int, int]
-"""How many one-way messages, and how many bytes, a connection had sent by the end of a given message."""
+"""A point in a connection's output: the counts of one-way messages and of bytes that were sent up to it."""
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ def mutated_library(mutant: Mutant) -> Iterator[Path]:
 
 @for_each(list_mutants(*SIMULATORS))
 def test_a_simulator_kills_it(table: str, mutant: Mutant, mutated_library: Path, pytestconfig) -> None:
-    """Try the seed that last detected the bug. If it no longer does, search for another."""
+    """The simulator must find the mutant's deliberate bug, with the recorded seed or else with another."""
     parts = ["--only-with", ",".join(mutant.only_with)] if mutant.only_with else []
 
     def search(seeds: str) -> int | None:

@@ -14,7 +14,7 @@ from tests.replicated.scripts import World, registered, setup
 
 @pytest.fixture(autouse=True)
 def release_scripts() -> Iterator[None]:
-    """Forget the test's scripts when it ends. They are closures, and would keep its cluster in memory."""
+    """Drop the functions that the test gave the `Scripted` actor, or they would keep its cluster in memory."""
     count = len(registered)
     yield
     del registered[count:]
