@@ -245,8 +245,10 @@ class ColumnWriter:
             return None
         marks = [self._mark_defaults(field, part) for field, part in fields]
         for (field, part), flags in zip(fields, marks, strict=True):
-            # Equal values can have different bytes, as 0.0 and -0.0 do, but a column has only one default.
-            # The other rows would lose their mark, and a version without the field could not skip it.
+            # Equal values can have different bytes, as 0.0 and -0.0 or two shared objects do, but a column has
+            # only one default. The other rows would lose their mark, which an old version needs to skip them.
+            if encoder.shared and self._has_shared([*compress(part, flags)]):
+                return None
             if field.packed_default is None and any(flags):
                 forms = encoder.predict_defaults(compress(part, flags))
                 if len(set(forms)) > 1:
@@ -276,7 +278,7 @@ class ColumnWriter:
     def _mark_defaults(self, field: Field, values: list[Any]) -> list[bool]:
         """Return whether each value is the field's default, or an empty list if none can count as one."""
         default = field.default
-        if default is ABSENT or self._has_shared(values):
+        if default is ABSENT:
             return []
         kind = type(default)
         differs = may_differ if field.packed_default is None else ne  # `!=` raises for a numpy array

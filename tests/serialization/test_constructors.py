@@ -44,12 +44,12 @@ class Counts:
         return self.values == other.values
 
 
-def codec_with(cls, mode):
+def codec_with(cls, mode, **options):
     types = TypeRegistry()
     types.register(cls, "shop:Thing")
     types.register(Counts, encode=lambda counts: counts.values, decode=Counts)
     types.register(Line)
-    return ValueCodec(types, mode)
+    return ValueCodec(types, mode, **options)
 
 
 def thing(hook=None):
@@ -275,6 +275,15 @@ def test_a_default_never_stands_in_for_what_a_refusing_constructor_computes(mode
     assert reader.decode(writer.encode(old([10, 10]))).total == 20
     with pytest.raises(SerializationError, match=r"too many prices.*'total'.*cached_property"):
         reader.decode(writer.encode(old([10, 10, 10])))
+
+
+@pytest.mark.parametrize("count", [2, 8])
+def test_a_version_without_a_field_skips_a_default_that_the_records_of_a_snapshot_share(count):
+    new, shared = make_dataclass("Thing", ["content", ("tags", list, field(default_factory=list))]), []
+    records = [*(new(1, shared) for _ in range(count)), new(2)]
+    data = codec_with(new, CodecMode.STATE, is_graph=True).encode(records)
+    found = codec_with(thing(), CodecMode.STATE, is_graph=True).decode_sharing(data, {})
+    assert [each.content for each in found] == [1] * count + [2]
 
 
 @pytest.mark.parametrize("count", [1, 8])
