@@ -92,7 +92,7 @@ class ProgramGenerator:
             size = rng.randint(0, 2) if owner.kind == "Flag" else 1
             return Members(hint, frozenset(rng.sample(list(owner.parts), size)))
         n = n or self.draw_n(owner)
-        fields = {number: self._field(program, part, n) for number, part in sorted(owner.parts.items())}
+        fields = {number: self._field(program, owner, part, n) for number, part in sorted(owner.parts.items())}
         return Instance(hint, tuple(fields.items()))
 
     def draw_n(self, owner: Class) -> int:
@@ -101,10 +101,13 @@ class ProgramGenerator:
             next(self.numbers)
         return next(filter(owner.accepts, self.numbers))
 
-    def _field(self, program: Program, part: Part, n: int) -> object:
+    def _field(self, program: Program, owner: Class, part: Part, n: int) -> object:
         if part.name == "n":
             return n
         has_default = not isinstance(part.default, Default) and self.rng.random() < 0.5
+        has_default &= not (
+            part.is_retyped and owner.kind == "NamedTuple"
+        )  # a model around it would refuse that
         return part.default if has_default else self.value(program, part.hint)
 
     # --------------------------------------------------------------------------------------- the first version
@@ -295,7 +298,7 @@ class ProgramGenerator:
         yield f"use stored_as for {what}", number, partial(part.rename_in_code, self._name("renamed"))
         yield f"remove {what}", number, partial(owner.parts.pop, number)
         if hint != part.hint:
-            yield f"retype {what}", number, partial(setattr, part, "hint", hint)
+            yield f"retype {what}", number, partial(vars(part).update, hint=hint, is_retyped=True)
         if type(part.default) is int:
             yield "change a default", number, partial(setattr, part, "default", next(self.numbers))
 

@@ -126,6 +126,8 @@ class Reading:
             self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
         if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
             return self._unreadable()  # a client stores nothing, so it may ignore fields
+        if self.kind == "command":  # a field that the writer's `migrate` names cannot be skipped
+            self.is_promised &= unknown.isdisjoint(writer.named_in_migrate(instance.number))
         for number in stored.keys() - mine.keys():  # `migrate` gets the value of a removed field, too
             # Only the store can skip a field at its default. A client sends it like any other.
             if self.kind == "message" or stored[number] != theirs[number].default:

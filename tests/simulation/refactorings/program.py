@@ -82,6 +82,8 @@ class Part:
     """The former name that the part keeps with `casty.stored_as`, if any."""
     has_factory: bool = False
     """Whether a field gets its constant default from a `default_factory`."""
+    is_retyped: bool = False
+    """Whether the part got another hint but kept its default, which may no longer fit."""
 
     @property
     def is_filled_by_migrate(self) -> bool:
@@ -173,6 +175,11 @@ class Program:
     def accepts_from_clients(self, number: int) -> bool:
         """Return whether this version's messages name a class, or did so in the version that it replaces."""
         return number in _classes_in_messages(self.classes) | _classes_in_messages(self.other)
+
+    def named_in_migrate(self, number: int) -> set[int]:
+        """Return the numbers of a record class's fields whose names occur in its `migrate`."""
+        source = "".join(self._lines(number)).partition("def migrate")[2]
+        return {n for n, part in self.classes[number].parts.items() if repr(part.stored_name) in source}
 
     def source(self) -> list[str]:
         lines = [f"{each.module:<13}| {line}" for n, each in self.classes.items() for line in self._lines(n)]
