@@ -247,7 +247,7 @@ class ColumnWriter:
         for (field, part), flags in zip(fields, marks, strict=True):
             # Equal values can have different bytes, as 0.0 and -0.0 or two shared objects do, but a column has
             # only one default. The other rows would lose their mark, which an old version needs to skip them.
-            if encoder.shared and self._has_shared([*compress(part, flags)]):
+            if encoder.shared and encoder.holds_shared(compress(part, flags)):
                 return None
             if field.packed_default is None and any(flags):
                 forms = encoder.predict_defaults(compress(part, flags))

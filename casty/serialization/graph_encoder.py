@@ -164,6 +164,15 @@ class GraphEncoder(Encoder):
                     level += self._parts_of(new)
         return {key: each for key, each in repeated.items() if not self._is_small_and_immutable(each)}
 
+    @override
+    def holds_shared(self, values: Iterable[object]) -> bool:
+        level = [values]
+        while groups := [*self._by_class(level)]:
+            if not self.shared.keys().isdisjoint(map(id, chain.from_iterable(groups))):
+                return True
+            level = [part for items in groups for part in self._parts_of(items)]
+        return False
+
     def _by_class(self, parts: list[Iterable[Any]]) -> Iterable[list[Any]]:
         """Group the containers and records among some values by their class."""
         groups: dict[type, list[Any]] = {}

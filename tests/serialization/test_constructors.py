@@ -278,9 +278,13 @@ def test_a_default_never_stands_in_for_what_a_refusing_constructor_computes(mode
 
 
 @pytest.mark.parametrize("count", [2, 8])
-def test_a_version_without_a_field_skips_a_default_that_the_records_of_a_snapshot_share(count):
-    new, shared = make_dataclass("Thing", ["content", ("tags", list, field(default_factory=list))]), []
-    records = [*(new(1, shared) for _ in range(count)), new(2)]
+@pytest.mark.parametrize(("factory", "copy"), [(list, lambda shared: shared), (lambda: {"a": []}, dict)])
+def test_a_version_without_a_field_skips_a_default_that_the_records_of_a_snapshot_share(count, factory, copy):
+    new, shared = (
+        make_dataclass("Thing", ["content", ("tags", object, field(default_factory=factory))]),
+        factory(),
+    )
+    records = [*(new(1, copy(shared)) for _ in range(count)), new(2)]
     data = codec_with(new, CodecMode.STATE, is_graph=True).encode(records)
     found = codec_with(thing(), CodecMode.STATE, is_graph=True).decode_sharing(data, {})
     assert [each.content for each in found] == [1] * count + [2]
