@@ -64,12 +64,13 @@ def test_a_simulator_kills_it(table: str, mutant: Mutant, mutated_library: Path,
         assert violation is None or mutant.stale_error(violation[0]) is None
         return violation and int(violation[1])
 
-    if mutant.seeds is not None and search(str(mutant.seeds - 1)) is not None:
-        return
-    seed = search(f"0..{SEEDS_MAX[table]}")
+    recorded = None if mutant.seeds is None else search(str(mutant.seeds - 1))
+    if recorded is not None and recorded < SIMULATORS[table][1]:
+        return  # test_seeds.py shows that this seed passes without the mutant
+    seed = search(f"0..{SEEDS_MAX[table]}") if recorded is None else recorded
     assert seed is not None, f"the mutant survived {SEEDS_MAX[table]} seeds"
     run_command(f"python tools/simulate.py {table} {seed} --until-failure")  # without the mutant, it must pass
-    if pytestconfig.getoption("--record-seeds"):
+    if recorded is None and pytestconfig.getoption("--record-seeds"):
         record_seeds(path_of(table), mutant.name, seed + 1)
 
 
