@@ -116,6 +116,8 @@ def test_last_failed_resumes_an_interrupted_run(checkout: pytest.Pytester, worke
     result = checkout.runpytest_subprocess("--last-failed", "--verbose")
     result.assert_outcomes(passed=2)
     result.stdout.no_fnmatch_line("*test_passes*")
+    (checkout.path / ".pytest_cache/v/cache/lastfailed").write_text('{"tests/test_renamed.py::test": true}')
+    checkout.runpytest_subprocess(workers, "--last-failed").assert_outcomes(passed=0)
 
 
 @pytest.mark.parametrize("ci", ["", "true"], ids=["contributor", "ci"])

@@ -19,6 +19,15 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Resume())
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+    """If the failed tests are gone or there are none, `--last-failed` would start hours of other tests."""
+    if config.getoption("lf", False):
+        failed = config.cache.get(LAST_FAILED, {})  # after an error in collection, it has the file's path
+        items[:] = [item for item in items if any(node.nodeid in failed for node in item.iter_parents())]
+    yield
+
+
 class Alone:
     """Keeps the other workers of pytest-xdist idle while a test with the marker `alone` runs.
 
