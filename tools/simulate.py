@@ -124,6 +124,8 @@ def _chosen(options: argparse.Namespace) -> Iterable[int]:
 def _seeds(text: str) -> range:
     """Parse a single seed, or a range `A..B` that excludes B."""
     first, dots, end = text.partition("..")
+    if dots and int(end) <= int(first):
+        raise argparse.ArgumentTypeError(f"expected A..B with A below B; got {text!r:.80}")
     return range(int(first), int(end) if dots else int(first) + 1)
 
 
