@@ -16,17 +16,12 @@ from casty.base import _protocol as p
 from casty.cli.node.services import Counter, Get, offer
 from casty.errors import ActorFailedError, ApplicationError, CommitUncertainError, StorageError
 from casty.raft.types import Index
-from casty.serialization.relocation import Relocations
 from tests.cluster.harness import cluster, leader_of, until
 from tests.network.inside import node_of
 from tests.raft_host.inside import core_of, raft_host_of
 from tests.support.peers import Peer, peer_of
 
-
-@pytest.fixture(autouse=True)
-def no_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Prevent name collisions from other tests, which a leader would store as extra entries (VALUE-11)."""
-    monkeypatch.setattr(Relocations, "local_collisions", lambda self: {})
+pytestmark = pytest.mark.usefixtures("no_name_collisions")
 
 
 @contextlib.asynccontextmanager

@@ -6,17 +6,8 @@ import asyncio
 
 import pytest
 
-from casty import ReplicatedActor, ReplicatedContext
 from casty.testing import Cluster
-
-
-class Total(ReplicatedActor[int]):
-    def __init__(self) -> None:
-        self.value = 0
-
-    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
-        self.value += msg
-        ctx.reply(self.value)
+from tests.support.actors import Total
 
 
 @pytest.mark.extended

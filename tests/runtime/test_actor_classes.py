@@ -11,15 +11,10 @@ from typing import Any
 
 import pytest
 
-from casty.actor import Actor, ActorRef, Context, Request
+from casty.actor import Actor, ActorRef, Context
 from casty.errors import ActorFailedError, ActorStartError
 from casty.system import ActorSystem
 from tests.support import logged
-
-
-@dataclass(frozen=True)
-class Ping(Request[str]):
-    pass
 
 
 class Answering(Actor[Any]):

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any
 
+from casty import ReplicatedActor, ReplicatedContext
 from casty.actor import Actor, ActorRef, Context, Request
 from casty.system import ActorSystem
 
@@ -179,3 +180,14 @@ class Server(Actor[Say | Pause | Keep | Fail]):
 async def spawn_server(system: ActorSystem) -> tuple[Server, ActorRef[Any]]:
     server = Server()
     return server, await system.spawn(lambda: server, name="server")
+
+
+class Total(ReplicatedActor[int]):
+    """An actor that replies with the sum of all the numbers it has received."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.value += msg
+        ctx.reply(self.value)

@@ -33,19 +33,9 @@ from casty.base import platform
 from casty.testing import Cluster, Probe, run
 from tests.replicated.inside import pause
 from tests.support import ROOT
+from tests.support.actors import Total
 
 request = ContextVar("request", default=0)
-
-
-class Total(ReplicatedActor[int]):
-    """An actor that replies with the sum of all the numbers it has received."""
-
-    def __init__(self) -> None:
-        self.value = 0
-
-    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
-        self.value += msg
-        ctx.reply(self.value)
 
 
 class Greeter(Actor[str]):

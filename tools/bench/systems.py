@@ -184,10 +184,7 @@ def write_bytecode(checkout: Path) -> bool:
 def is_identical(checkout: Path) -> bool:
     """Return whether another checkout's library has the same source code as this one's."""
     ours, theirs = (
-        {
-            file.relative_to(root): file.read_bytes()
-            for file in (*_library_files(root), *root.glob("casty/serialization/*.c"))
-        }
+        {file.relative_to(root): file.read_bytes() for file in _library_files(root)}
         for root in (ROOT, checkout)
     )
     return ours == theirs

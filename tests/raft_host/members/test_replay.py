@@ -7,10 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty import DistributedActorSystem
 from casty.testing import Cluster
 from tests.cluster.harness import until
 from tests.raft_host.inside import core_of, stall_entries, stall_snapshots
+from tests.support.actors import Total
 
 pytestmark = pytest.mark.extended
 
@@ -19,15 +20,6 @@ NODES = ("n1", "n2", "n3")
 type Stall = Callable[[DistributedActorSystem, Callable[[], bool]], None]
 
 each_stall = pytest.mark.parametrize("stall", [stall_entries, stall_snapshots])
-
-
-class Counter(ReplicatedActor[int]):
-    def __init__(self) -> None:
-        self.total = 0
-
-    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
-        self.total += msg
-        ctx.reply(self.total)
 
 
 class SlowStores:
@@ -50,11 +42,11 @@ class SlowStores:
         await asyncio.sleep(1)
 
     def _set_up(self, system: DistributedActorSystem) -> None:
-        system.replicate("counter", Counter)
+        system.replicate("counter", Total)
         self._stall(system, lambda: system.node_id in self.stalled)
 
     async def add(self, timeout: float = 4) -> object:
-        return await self.system.ref("counter", Counter).ask(1, timeout=timeout)
+        return await self.system.ref("counter", Total).ask(1, timeout=timeout)
 
     async def restart_stalled(self, *nodes: str) -> None:
         """Kill and restart `nodes`, which then hang while they load their data until removed from `stalled`."""

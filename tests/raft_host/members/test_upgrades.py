@@ -18,8 +18,6 @@ import pytest
 from casty import (
     DistributedActorSystem,
     NotExecutedError,
-    ReplicatedActor,
-    ReplicatedContext,
     SerializationError,
     StorageError,
     UnusableStorageError,
@@ -42,6 +40,7 @@ from tests.cluster.harness import (
 )
 from tests.raft_host.harness import raft_of
 from tests.raft_host.inside import raft_host_of
+from tests.support.actors import Total
 
 
 @dataclass(frozen=True)
@@ -218,15 +217,6 @@ async def test_member_halts_at_a_command_from_a_newer_version_and_reports_both_s
         await append(rest, "tea")
 
 
-class Sum(ReplicatedActor[int]):
-    def __init__(self) -> None:
-        self.total = 0
-
-    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
-        self.total += msg
-        ctx.reply(self.total)
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize("tells_callback", [False, True])
 async def test_members_without_a_store_accept_commands_but_not_replicated_actors(
@@ -243,14 +233,14 @@ async def test_members_without_a_store_accept_commands_but_not_replicated_actors
         seen: list[object] = []
         for each in nodes:
             each.set_apply_callback(seen.append)
-            each.replicate("sum", Sum)
+            each.replicate("sum", Total)
         assert await within(leader.append_command({"a": 1}))
         await until(lambda: seen == [{"a": 1}] * 3)
         for each in nodes:
             with pytest.raises(
                 NotExecutedError, match=r"not supported by n., n.|the leader, n., does not support"
             ):
-                await each.ref("sum", Sum).ask(1, timeout=0.5)
+                await each.ref("sum", Total).ask(1, timeout=0.5)
         raft = raft_of(leader)
         assert raft.log.entry(raft.log.last_index).data == b"\xc1\xc0\x81\xa1a\x01"
 
