@@ -4,6 +4,7 @@ from typing import Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import start_n1
+from conformance.cases.requests.replicated_store import canonicalize
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -23,7 +24,7 @@ async def _expect(peer: Peer, wanted: list[object], *, size: int) -> list[object
     """Require that the next operation in the node's stream has `size` items, and begins with `wanted`."""
     received = await peer.requests.receive("ACTOR_MSG")
     match received["message"]:
-        case [*items] if len(items) == size and items[: len(wanted)] == wanted:
+        case [*items] if len(items) == size and canonicalize(pack(items[: len(wanted)])) == pack(wanted):
             return items
         case other:
             raise received.failure(f"{size} items that begin with {wanted!r}", repr(other), "message")
