@@ -43,8 +43,8 @@ async def follower_campaigns_at_once(env: CaseEnv) -> None:
     why: the others still hear the old leader, and would deny a pre-vote
     """
     scripted, n2, n3 = await follow_n2(env, entries(1))
-    for peer in (n2, n3):
-        await peer.dialled()
+    await asyncio.gather(n2.dialled(), n3.dialled())
+    await scripted.fence(n2)  # a node that has not read their hellos yet would drop its vote requests
     send_timeout_now(n2, 1)
     for peer in (n2, n3):
         asked = await peer.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST")
