@@ -203,10 +203,10 @@ def run(
 
 
 def _run_with_retries(case: Case, settings: Settings, fork_server: ForkServer | None) -> Outcome:
-    """Run a case, and retry with longer timeouts if it has no verdict because the suite itself stalled."""
+    """Run a case, and retry with longer timeouts if the suite stalled or the case had no verdict."""
     for factor in (1, 2, 4):
         outcome = run_case(case, replace(settings, scale=factor * settings.scale), fork_server=fork_server)
-        if not outcome.stalled:
+        if not outcome.stalled and outcome.state is not State.INCONCLUSIVE:
             break
     return outcome
 
