@@ -21,7 +21,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    """If the failed tests are gone or there are none, `--last-failed` would start hours of other tests."""
+    """Keep only the failed tests under `--last-failed`. If none exists, pytest would run all the others."""
     if config.getoption("lf", False):
         failed = config.cache.get(LAST_FAILED, {})  # after an error in collection, it has the file's path
         items[:] = [item for item in items if any(node.nodeid in failed for node in item.iter_parents())]
