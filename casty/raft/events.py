@@ -162,6 +162,13 @@ class CommitAwaited(NamedTuple):
     server: ServerId
 
 
+class CommitReported(NamedTuple):
+    """The leader of `term` has answered that a command which it appended at the index `entry` is committed."""
+
+    entry: Index
+    term: Term
+
+
 class SnapshotTaken(NamedTuple):
     """A snapshot of the application's state has been saved to storage."""
 
@@ -225,6 +232,7 @@ type Event = (
     | TransferRequested
     | ReadRequested
     | CommitAwaited
+    | CommitReported
     | SnapshotTaken
     | ErasureRequested
     | ChunkLoaded

@@ -11,7 +11,7 @@ from casty.raft.membership import MembershipState, membership_state, sender_refu
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest
 from casty.raft.roles import adopt_term, on_leader_claim, restart_election_timer
 from casty.raft.state import State
-from casty.raft.types import ConnectionHandle, Entry, EntryKind, Index, ServerId
+from casty.raft.types import ConnectionHandle, Entry, EntryKind, Index, ServerId, Term
 
 
 def on_leader_request(
@@ -43,6 +43,14 @@ def on_leader_request(
         _on_append_request(state, sender, request, via)
     else:
         on_snapshot_request(state, sender, request, via)
+
+
+def on_commit_reported(state: State, index: Index, term: Term) -> None:
+    """Commit the log up to `index`, if it holds the entry that the leader of `term` has committed there."""
+    # Having an entry at that index is not enough: it may come from a deposed leader. If its term matches, so
+    # does the whole log before it (paper §5.3; spec COMMIT-13).
+    if index > state.commit_index and state.log.term_at(index) == term:
+        state.commit_index = index
 
 
 def _on_append_request(

@@ -6,11 +6,11 @@ from itertools import product
 
 import pytest
 
-from casty.raft.events import CommitAwaited, Committed, Proposed, Role
+from casty.raft.events import CommitAwaited, CommitReported, Committed, Proposed, Role
 from casty.raft.options import Options
 from casty.raft.types import EntryKind, ServerId
 from tests.raft.harness import Server
-from tests.raft.servers import acknowledge, campaign, leader, member, steady, win
+from tests.raft.servers import acknowledge, campaign, leader, member, steady, win, with_log
 from tests.raft.shorthand import (
     ELECTION,
     N2,
@@ -19,6 +19,7 @@ from tests.raft.shorthand import (
     N5,
     append,
     command,
+    entry_one,
     install,
     members,
     snapshot,
@@ -292,6 +293,23 @@ def test_only_a_follower_that_awaits_the_commit_index_gets_it_at_once() -> None:
     n1.step(CommitAwaited(N2))
     n1.step(CommitAwaited(N2))
     assert (commit_updates(n1, N2), commit_updates(n1, N3)) == ([(3, 0)], [])
+
+
+@pytest.mark.parametrize(("index", "term", "commit"), [(3, 2, 3), (2, 2, 2), (3, 3, 1), (4, 2, 1), (1, 1, 1)])
+def test_the_answer_to_a_forwarded_command_commits_only_the_same_entry(index, term, commit) -> None:
+    """[COMMIT-13] An entry of another term at that index was never committed."""
+    n1 = with_log(entry_one(1), command(2, 2), command(3, 2))
+    n1.receives(N2, append(3, prev=(1, 1), commit=1))
+    n1.step(CommitReported(index, term))
+    assert n1.commit == commit
+
+
+def test_a_late_answer_to_a_forwarded_command_does_not_lower_the_commit_index() -> None:
+    """[COMMIT-13]"""
+    n1 = with_log(entry_one(1), command(2, 2), command(3, 2))
+    n1.receives(N2, append(2, prev=(3, 2), commit=3))
+    n1.step(CommitReported(2, 2))
+    assert n1.commit == 3
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import Committed, Proposed, Role
+from casty.raft.events import CommitReported, Committed, Proposed, Role
 from casty.raft.types import Entry, EntryKind, Members
 from tests.simulation.core.counters import Counters
 from tests.simulation.core.violation import Violation
@@ -85,6 +85,19 @@ class Clients:
             if not 0 <= at < len(effect.entries) or effect.entries[at].data != command.data:
                 text = f"command {command.number} was reported at index {index}, but the batch starts at "
                 raise Violation("proposals match their entries", f"{text}{effect.first_index}")
+            if process.world.plan.has_forwarders:
+                self._answer_forwarder(process, CommitReported(index, effect.entries[at].term))
+
+    def _answer_forwarder(self, leader: Process, report: CommitReported) -> None:
+        """Report a commit to a random server of the cluster, as if it had forwarded the command (COMMIT-13).
+
+        The answer may be very late. It crosses partitions, since it does not travel on Raft's connections.
+        """
+        world = leader.world
+        if others := [each for each in world.up() if each is not leader and each.model is leader.model]:
+            most = self.rng.choice((world.plan.latency[1], 2 * world.plan.options.election_ms))
+            world.schedule.after(self.rng.randint(0, most), self.rng.choice(others).handle, report)
+            self.counters.add("commits reported")
 
     def _require_order(self, process: Process, command: Command, index: int) -> None:
         """Check that a command follows every command that was acknowledged before it was proposed

@@ -139,6 +139,8 @@ class Plan:
     """The mean time between linearizable reads, or 0 for none."""
     has_readers: bool = False
     """Whether followers also request read indexes, and name themselves as readers (READ-5)."""
+    has_forwarders: bool = False
+    """Whether servers also learn of commits from the answers to commands that they have forwarded."""
     load_lag: int = 0
     """The maximum time that reading old entries or a snapshot chunk from disk takes."""
     leaves_behind: bool = False
@@ -173,7 +175,7 @@ def draw_plan(seed: int) -> Plan:
     plan = _with_more(plan, Random(f"more {seed % VARIATION}"))
     plan = _with_changes(plan, Random(f"changes {seed % VARIATION}"))
     plan = _with_reads(plan, Random(f"reads {seed % VARIATION}"))
-    plan = replace(plan, has_readers=seed % 5 in (1, 2, 3))
+    plan = replace(plan, has_readers=seed % 5 in (1, 2, 3), has_forwarders=seed % 7 == 6)
     plan = _with_little_memory(plan, Random(f"memory {seed % VARIATION}"))
     plan = _with_one_left_behind(plan, Random(f"left behind {seed % VARIATION}"))
     if seed % VARIATION % 9 == 6:  # a fixed share, so that every short range of seeds has slow links
