@@ -67,11 +67,14 @@ class AttributeType:
             if self.declared and note != self.declared:
                 return self._row_mismatch(value)
             return None
-        is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
-        if not is_other_mapping and (note == self.kind or self._fits(cls)):
+        if not self.is_other_mapping(cls) and (note == self.kind or self._fits(cls)):
             return None
         advice = collision_advice(cls, [self.cls])
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}{advice}"
+
+    def is_other_mapping(self, cls: type) -> bool:
+        """Return whether `cls` and this type are both mappings, and exactly one of them is `Table`."""
+        return (cls is Table) != (self.cls is Table) and cls in _MAPPINGS and self.cls in _MAPPINGS
 
     def was_untyped_in_0_3(self, value: object) -> bool:
         """Return whether an untyped record of store format 4 holds `value` here without metadata.

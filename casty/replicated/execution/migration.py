@@ -125,7 +125,7 @@ class Migration:
         if differing := self._class.varying_defaults(new):
             why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
             raise self._error(why)
-        if not self._class.are_independent(new):
+        if not self._class.are_independent(new, self._class.sample_attributes()):
             why = f"the initial value of {listed(sorted(new))} shares an object with a stored attribute"
             raise self._error(f"{why}, so set it in {_MIGRATE}")
         return self._class.initial(overrides=values)

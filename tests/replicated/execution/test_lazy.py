@@ -148,6 +148,43 @@ async def test_a_dict_assigned_to_a_table_attribute_is_converted(world: World) -
     assert await world.ask("it", read(lambda self, ctx: type(self.rows).__name__)) == "Table"
 
 
+def share_the_dict(self: Scripted, ctx: Context) -> None:
+    self.rows = self.value = {}
+
+
+def share_a_value(self: Scripted, ctx: Context) -> None:
+    self.rows = {"a": self.notes}
+
+
+def share_between_rows(self: Scripted, ctx: Context) -> None:
+    self.rows = dict.fromkeys("ab", self.notes.copy())
+
+
+def use_a_float_key(self: Scripted, ctx: Context) -> None:
+    self.rows = {0.5: 1}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("assign", "error"),
+    [
+        (share_the_dict, "rows is a Table, and the dict .* another attribute shares it"),
+        (share_a_value, "rows is a Table, and the dict .* another attribute shares it"),
+        (share_between_rows, "a row of self.rows and a row of self.rows hold the same list"),
+        (use_a_float_key, "rows is a Table, and the dict .* its keys or values do not fit"),
+    ],
+)
+async def test_a_dict_that_cannot_become_a_table_fails_only_its_own_message(
+    world: World, assign, error
+) -> None:
+    """[ACTOR-95]"""
+    await world.start()
+    await world.ask("it", do(lambda self, ctx: self.rows.update(kept=1)))
+    with pytest.raises(ActorFailedError, match=error):
+        await world.ask("it", do(assign))
+    assert await world.ask("it", read(lambda self, ctx: dict(self.rows))) == {"kept": 1}
+
+
 @pytest.mark.extended
 async def test_getattr_of_a_mixin_still_handles_unknown_attributes(world: World) -> None:
     """[ACTOR-43]"""
