@@ -71,6 +71,9 @@ class Codecs:
         self._requests = member_codec(MemberTypes(types, self._find_in_request), CodecMode.STATE)
         """Reads the messages that a client may have written, whose errors must not complete a lazy import."""
         self.messages.decode_limited = self._requests.decode_limited
+        self._declared_names: set[str] = set()
+        self.decode_exact = self._requests.exact_decoder(self._find_declared).decode
+        """Decodes a client's message if it matches its declared classes exactly, and they run no code."""
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
         """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
@@ -143,6 +146,13 @@ class Codecs:
 
     def _find_in_request(self, name: str) -> DataclassCodec | EnumCodec:
         return without_imports(self._find_and_warn(name))
+
+    def _find_declared(self, name: str) -> DataclassCodec | EnumCodec:
+        if name not in self._declared_names:
+            self._types.client_codec_named(name)  # refuses a class that clients may not send
+            self._find_and_warn(name)
+            self._declared_names.add(name)
+        return self._types.member_codec_named(name, follows_notebook=False)
 
     def _find_in_job(self, name: str) -> DataclassCodec | EnumCodec:
         if self._types.is_outside_setup(name):
