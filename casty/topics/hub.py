@@ -35,6 +35,8 @@ class Audience:
 
     names: Counter[str] = field(default_factory=Counter[str])
     subscribers: dict[Subscriber, None] = field(default_factory=dict[Subscriber, None])
+    shown: frozenset[str] = frozenset()
+    """The names in the latest `Presence` that any subscriber was given."""
     announced: asyncio.Future[None] | None = None
     """Done once the other nodes send this topic's messages, or a gap is certain to follow."""
 
@@ -139,7 +141,8 @@ class Hub:
                 audience.announced = self.confirm(topic)
             if audience.announced is not None and not audience.announced.done():
                 await asyncio.shield(audience.announced)
-            await self.registry.checkpoint()
+            # Subscribers that arrive together are all counted before the first is shown who is present.
+            await (asyncio.sleep(0) if subscriber.name else self.registry.checkpoint())
             await self.ready()
         except BaseException:
             self.remove(subscriber)
@@ -178,14 +181,18 @@ class Hub:
 
     def _show_first(self, subscriber: Subscriber) -> None:
         if subscriber.name:
-            subscriber.shown = names = self.present(subscriber.topic)
+            audience = self.audiences[subscriber.topic]
+            # A set for each of n arrivals would hold n * n names. `_show_changes` soon corrects an old one.
+            if subscriber.name not in audience.shown:
+                audience.shown = self.present(subscriber.topic)
+            subscriber.shown = names = audience.shown
             subscriber.offer((Presence(subscriber.topic, names), sys.getsizeof(names)), force=True)
 
     def _show_changes(self) -> None:
         changed, self._changed = self._changed, {}
         readers: list[asyncio.Future[None] | None] = []
         for topic in filter(self.audiences.__contains__, changed):
-            names = self.present(topic)
+            names = self.audiences[topic].shown = self.present(topic)
             item = Presence(topic, names), sys.getsizeof(names)
             differs = cache(names.__ne__)  # most subscribers were shown the same set, which may be large
             for each in self.audiences[topic].subscribers:

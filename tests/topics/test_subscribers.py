@@ -49,6 +49,18 @@ everywhere = pytest.mark.parametrize("systems", [local_system, one_node, pair])
 on_both_kinds = pytest.mark.parametrize("systems", [local_system, one_node])
 
 
+@on_both_kinds
+async def test_subscribers_that_arrive_together_share_one_set_of_names(systems):
+    """[ACTOR-145] With a set for each, the memory would grow with the square of their number."""
+    names = [f"user {number}" for number in range(50)]
+    async with systems() as (system, _), AsyncExitStack() as stack:
+        await stack.enter_async_context(news(system).subscribe())
+        arrivals = (stack.enter_async_context(news(system).subscribe(present_as=name)) for name in names)
+        first, *others = [await anext(events) for events in await asyncio.gather(*arrivals)]
+        assert first.names == set(names)
+        assert all(each.names is first.names for each in others)
+
+
 @everywhere
 async def test_message_arrives_once_subscribe_has_returned_and_until_the_block_ends(systems):
     """[ACTOR-144]"""
