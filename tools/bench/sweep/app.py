@@ -73,6 +73,14 @@ def make_orders(count: int) -> list[Order]:
     ]
 
 
+@dataclass
+class Parcel:
+    """A mutable record, which a snapshot must keep as one object however many collections hold it."""
+
+    order: Order
+    stops: list[str]
+
+
 @dataclass(frozen=True)
 class Total(Query[int]):
     """A query for the sum of the orders that an actor has counted."""

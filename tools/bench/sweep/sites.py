@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, closing, contextmanager
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -73,6 +73,14 @@ class Caller:
         async with self.handle.lease(name) as lease:
             return lease.is_held
 
+    async def execute(self, command: object, key: str | None = None) -> Any:
+        return await self.handle.execute(command, timeout=TIMEOUT_SECONDS, idempotency_key=key)
+
+    async def commands(self, count: int) -> list[object]:
+        """Read the first `count` commands of the log."""
+        async with aclosing(self.handle.commands(after=0)) as feed:
+            return [(await anext(feed))[0] for _ in range(count)]
+
 
 class BlockingCaller(Caller):
     """The same calls, made through a blocking client from a pool of threads."""
@@ -113,6 +121,18 @@ class BlockingCaller(Caller):
                 return lease.is_held
 
         return await self._run(hold)
+
+    async def execute(self, command: object, key: str | None = None) -> Any:
+        return await self._run(
+            lambda: self._client.execute(command, timeout=TIMEOUT_SECONDS, idempotency_key=key)
+        )
+
+    async def commands(self, count: int) -> list[object]:
+        def read() -> list[object]:
+            with closing(self._client.commands(after=0)) as feed:
+                return [command for command, _ in islice(feed, count)]
+
+        return await self._run(read)
 
 
 def cpu_seconds() -> float:

@@ -16,6 +16,7 @@ from bench.sweep.app import (
     FindKey,
     FindRow,
     Order,
+    Parcel,
     Till,
     Total,
     Watcher,
@@ -23,7 +24,7 @@ from bench.sweep.app import (
 )
 from bench.sweep.sites import IN_FLIGHT, TIMEOUT_SECONDS, Site
 from bench.tpcc.checks import CheckFailedError
-from casty import ActorRef, Changed, DistributedActorSystem, Terminated
+from casty import ActorRef, Changed, DistributedActorSystem, Presence, Terminated
 from casty.workflow import GetOutcome
 
 type Orders = Sequence[Order]
@@ -141,6 +142,71 @@ async def log(site: Site, orders: Orders) -> None:
     expect("applied commands", applied, orders)
     with site.timed("snapshot of commands"):
         expect("result of create_snapshot", await site.member.create_snapshot(), True)
+
+
+async def results(site: Site, orders: Orders) -> None:
+    def apply(order: Order) -> int:
+        return order.total
+
+    await site.start(lambda system: system.set_apply_callback(apply, clients=True))
+    await site.caller.execute(orders[0])  # opens the session
+    with site.timed("execute"):
+        expect("results", await each(orders, site.caller.execute), totals(orders))
+    with site.timed("commands"):
+        commands = await site.caller.commands(1 + len(orders))
+    expect("commands", set(commands), set(orders))
+    for row in ("execute, new idempotency key", "execute, repeated key"):
+        with site.timed(row):
+            found = await each(orders, lambda order: site.caller.execute(order, str(order.id)))
+        expect("results", found, totals(orders))
+
+
+async def shared_state(site: Site, orders: Orders) -> None:
+    await site.start(lambda system: system.register_type(Parcel))
+    parcels = {order.id: Parcel(order, [order.city]) for order in orders}
+    by_city: dict[str, list[Parcel]] = {}
+    for parcel in parcels.values():
+        by_city.setdefault(parcel.order.city, []).append(parcel)
+    with site.timed("encode_state, shared objects"):
+        data = site.member.encode_state((parcels, by_city))
+    with site.timed("decode_state, shared objects"):
+        restored, restored_by_city = site.member.decode_state(data)
+    expect("state", (restored, restored_by_city), (parcels, by_city))
+    copies = [
+        each for city in restored_by_city.values() for each in city if each is not restored[each.order.id]
+    ]
+    expect("parcels that became two objects", copies, [])
+
+
+async def topics(site: Site, orders: Orders) -> None:
+    def topic(system: DistributedActorSystem, name: object) -> Any:
+        return system.topic(f"orders/{name}", Order)
+
+    await site.start()
+    async with topic(site.node, "all").subscribe(backlog=len(orders) + 1) as events:
+        with site.timed("topic, a message"):
+            for order in orders:
+                await topic(site.member, "all").publish(order)
+            expect("messages", [await anext(events) for _ in orders], orders)
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        with site.timed("topic, subscribed and published to"):
+            streams = await each(orders, lambda order: enter(topic(site.node, order.id).subscribe()))
+            await each(orders, lambda order: topic(site.member, order.id).publish(order))
+            expect("messages", [await anext(stream) for stream in streams], orders)
+            await stack.aclose()
+        with site.timed("topic, a subscriber who is present"):
+            room = topic(site.node, "room")
+            streams = await each(orders, lambda order: enter(room.subscribe(present_as=str(order.id))))
+            while len(names := await topic(site.member, "room").present()) < len(orders):
+                await asyncio.sleep(0.05)
+            expect("names", names, {str(order.id) for order in orders})
+            await topic(site.member, "room").publish(orders[0])
+            for stream in streams:
+                while isinstance(event := await anext(stream), Presence):
+                    pass
+                expect("message", event, orders[0])
+            await stack.aclose()
 
 
 async def replicated(site: Site, orders: Orders) -> None:
@@ -338,6 +404,9 @@ WORKLOADS: Final = {
         Workload(local, 1000, NODES),
         Workload(remote, 300, ("node",)),
         Workload(log, 1000, NODES),
+        Workload(results, 500, ALL),
+        Workload(shared_state, 2000, ("embedded",)),
+        Workload(topics, 300, NODES),
         Workload(replicated, 300, ALL),
         Workload(tables, 300, ALL),
         Workload(idempotency, 200, ALL),
