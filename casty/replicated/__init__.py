@@ -23,8 +23,9 @@ This is what happens during `await account.ask(Deposit(50))`:
 4. `leader.client_writes` looks up the session. A duplicate gets the stored reply, and a request that can no
    longer be answered in time is shed.
 5. `execution.executor` loads the actor from `store.pending`, which includes uncommitted writes, and calls
-   `receive`. Nested asks join the same transaction. The result is a reply and a set of writes; nothing has
-   changed yet, so a failure needs no rollback.
+   `receive`. Nested asks join the same transaction. `execution.actor_state` decodes and saves only what the
+   message uses. The result is a reply and a set of writes; nothing has changed yet, so a failure needs no
+   rollback.
 6. `leader.pipeline` checks the writes against the memory and disk quotas, and adds them to the pending state,
    where the next transaction sees them. The writes of one time slice become one log entry, called a batch.
 7. `casty.raft_host` replicates the batch. After the commit, every member applies it to `store.state_machine`,
