@@ -6,6 +6,9 @@ from collections.abc import Mapping, Sequence
 
 from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry
+from conformance.wire.msgpack_reader import PackedError
+from conformance.wire.msgpack_writer import is_dict, is_list
+from conformance.wire.value import pack, value_in
 
 
 def batch_entry(
@@ -22,3 +25,23 @@ def batch_entry(
     """
     before = stamp(1, previous) if previous else b""
     return Entry(1, "command", Batch(before, stamp(1, number), at, ranges, keys).encode())
+
+
+def canonicalize(data: bytes) -> bytes:
+    """Re-encode a msgpack value in its shortest form, including msgpack nested in its binary values.
+
+    This makes values comparable, since nodes may use longer formats (PAYLOAD-3). Bytes that are not valid
+    msgpack are returned unchanged.
+    """
+
+    def shortened(value: object) -> object:
+        if is_list(value):
+            return [shortened(each) for each in value]
+        if is_dict(value):
+            return {key: shortened(each) for key, each in value.items()}
+        return canonicalize(value) if isinstance(value, bytes) else value
+
+    try:
+        return pack(shortened(value_in(data)))
+    except PackedError:
+        return data

@@ -3,8 +3,8 @@
 from typing import Final
 
 from conformance.case import Harm, case
+from conformance.cases.common.replicated_store import canonicalize
 from conformance.cases.common.steps import start_n1
-from conformance.cases.requests.replicated_store import canonicalize
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer

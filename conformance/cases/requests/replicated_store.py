@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.compaction import receive_snapshot
-from conformance.cases.common.replicated_store import batch_entry
+from conformance.cases.common.replicated_store import batch_entry, canonicalize
 from conformance.cases.common.sessions import (
     CAPS,
     COUNTER,
@@ -53,8 +53,6 @@ from conformance.wire.batch import (
 )
 from conformance.wire.describe import response_text, revision_text
 from conformance.wire.message import Entry, message
-from conformance.wire.msgpack_reader import PackedError
-from conformance.wire.msgpack_writer import is_dict, is_list
 from conformance.wire.value import pack, value_in
 
 INSPECTION: Final = (*CAPS, "introspect", "snapshot")
@@ -203,26 +201,6 @@ def _batches_for(peer: Peer) -> list[Batch]:
 def counter_record(version: bytes, value: int) -> bytes:
     """Encode the stored record of a `$counter` actor with this version and value (REPLICA-6)."""
     return version + pack({"value": pack(value)})
-
-
-def canonicalize(data: bytes) -> bytes:
-    """Re-encode a msgpack value in its shortest form, including msgpack nested in its binary values.
-
-    This makes values comparable, since nodes may use longer formats (PAYLOAD-3). Bytes that are not valid
-    msgpack are returned unchanged.
-    """
-
-    def shortened(value: object) -> object:
-        if is_list(value):
-            return [shortened(each) for each in value]
-        if is_dict(value):
-            return {key: shortened(each) for key, each in value.items()}
-        return canonicalize(value) if isinstance(value, bytes) else value
-
-    try:
-        return pack(shortened(value_in(data)))
-    except PackedError:
-        return data
 
 
 @case("Q-73", "REPLICA-4", "REPLICA-6", "REQUEST-3", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
