@@ -53,7 +53,7 @@ def mutated_library(mutant: Mutant) -> Iterator[Path]:
 
 @for_each(list_mutants(*SIMULATORS))
 def test_a_simulator_kills_it(table: str, mutant: Mutant, mutated_library: Path, pytestconfig) -> None:
-    """The simulator must find the mutant's deliberate bug, with the recorded seed or else with another."""
+    """The simulator must find the mutant's bug. The seed that last found it, from its table, is tried first."""
     parts = ["--only-with", ",".join(mutant.only_with)] if mutant.only_with else []
 
     def search(seeds: str) -> int | None:

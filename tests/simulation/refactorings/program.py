@@ -83,7 +83,7 @@ class Part:
     has_factory: bool = False
     """Whether a field gets its constant default from a `default_factory`."""
     is_retyped: bool = False
-    """Whether the part got another hint but kept its default, which may no longer fit."""
+    """Whether a refactoring has changed this field's type but kept its default, which may no longer fit."""
 
     @property
     def is_filled_by_migrate(self) -> bool:
