@@ -22,6 +22,7 @@ from casty.node.type_warnings import TypeWarnings
 from casty.replicated.api.jobs import TypeTest
 from casty.serialization.application_errors import without_imports
 from casty.serialization.dataclass_codec import DataclassCodec, EnumCodec
+from casty.serialization.plain_classes import find_custom_code
 from casty.serialization.registry import TypeRegistry
 from casty.serialization.relocation import ActorRelocations, Groups, MemberRelocations
 from casty.serialization.value_codec import CodecMode, ValueCodec
@@ -71,9 +72,9 @@ class Codecs:
         self._requests = member_codec(MemberTypes(types, self._find_in_request), CodecMode.STATE)
         """Reads the messages that a client may have written, whose errors must not complete a lazy import."""
         self.messages.decode_limited = self._requests.decode_limited
-        self._declared_names: set[str] = set()
-        self.decode_exact = self._requests.exact_decoder(self._find_declared).decode
-        """Decodes a client's message if it matches its declared classes exactly, and they run no code."""
+        self._is_plain: dict[str, bool] = {}
+        self.decode_exact = self._requests.exact_decoder(self._find_plain).decode
+        """Decodes a client's message if its classes are declared and plain, and it matches them exactly."""
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
         """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
@@ -147,11 +148,12 @@ class Codecs:
     def _find_in_request(self, name: str) -> DataclassCodec | EnumCodec:
         return without_imports(self._find_and_warn(name))
 
-    def _find_declared(self, name: str) -> DataclassCodec | EnumCodec:
-        if name not in self._declared_names:
+    def _find_plain(self, name: str) -> DataclassCodec | EnumCodec:
+        if name not in self._is_plain:
             self._types.client_codec_named(name)  # refuses a class that clients may not send
-            self._find_and_warn(name)
-            self._declared_names.add(name)
+            self._is_plain[name] = find_custom_code(self._find_and_warn(name).cls) is None
+        if not self._is_plain[name]:
+            raise SerializationError("the class has code of its own")
         return self._types.member_codec_named(name, follows_notebook=False)
 
     def _find_in_job(self, name: str) -> DataclassCodec | EnumCodec:

@@ -10,10 +10,13 @@ from enum import Enum
 from random import Random
 from typing import Any
 
+import msgpack
 import pydantic
 import pytest
 
 from casty import ActorFailedError, ReplicatedActor, Table
+from casty.base import _protocol as p
+from casty.client.client import parts_of
 from tests.replicated.inside import stored
 from tests.replicated.scripts import Scripted, do, read
 
@@ -31,25 +34,27 @@ class Amount:
 
 
 @dataclass(frozen=True)
+class Tag:
+    name: str
+
+    def __hash__(self):
+        calls.append(self.name)
+        return 0
+
+
+@dataclass(frozen=True)
 class Undeclared:
     number: int
 
 
 @dataclass(frozen=True)
 class Pay:
-    amount: Amount | None
+    amount: Amount | frozenset[Tag] | None
     note: Any
 
 
 class Refund(pydantic.BaseModel):
-    cents: int
-
-    @pydantic.field_validator("cents")
-    @classmethod
-    def is_positive(cls, cents):
-        calls.append(cents)
-        assert cents > 0
-        return cents
+    cents: int = pydantic.Field(gt=0)
 
 
 class Till(ReplicatedActor[Pay | Refund]):
@@ -76,16 +81,31 @@ async def test_a_hook_in_the_message_of_a_client_runs_once(cluster):
     assert await calls_on_member(cluster, Pay(Amount(1), None)) == [1]
 
 
-@pytest.mark.parametrize("has_hook", [False, True])
-async def test_an_undeclared_class_is_refused_before_any_hook_runs(cluster, has_hook):
+@pytest.mark.parametrize("amount", [None, Amount(1), frozenset({Tag("x")})], ids=["plain", "init", "hash"])
+async def test_an_undeclared_class_is_refused_before_any_hook_runs(cluster, amount):
     """[CLIENT-7]"""
-    message = Pay(Amount(1) if has_hook else None, Undeclared(1))
+    message = Pay(amount, Undeclared(1))
     assert await calls_on_member(cluster, message, "not accepted from clients") == []
 
 
 async def test_a_model_that_is_read_in_one_pass_is_still_validated(cluster):
-    """The quick validation fails, and a second one explains why. Decoding again would repeat both."""
-    assert await calls_on_member(cluster, Refund.model_construct(cents=-1), "cents") == [-1, -1]
+    await calls_on_member(cluster, Refund.model_construct(cents=-1), "greater than 0")
+
+
+async def test_a_table_in_place_of_the_fields_of_a_dataclass_is_refused(cluster):
+    """[CLIENT-7]"""
+
+    def extension(code, body):
+        return msgpack.ExtType(code, msgpack.packb(body))
+
+    columns = [["values", ["amount", "note"]], ["values", [None, None]]]
+    fields = extension(p.EXT_TABLE, [bytes(20), ["map", [2], *columns]])
+    message = msgpack.packb(extension(p.EXT_DATACLASS, [f"{__name__}:Pay", fields]))
+    await cluster.start(1, lambda system: system.replicate("till", Till))
+    async with cluster.connect() as client:
+        await client.wait_ready(5)
+        _, text = await parts_of(client).actor_client.session.call("till", message, None, 10)
+    assert b"its fields are not a plain map" in text
 
 
 class Color(Enum):
