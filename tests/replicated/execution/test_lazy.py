@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from casty import ActorFailedError, Table
+from casty import ActorFailedError, Table, index
 from casty.replicated.store import keys as store_keys
 from casty.serialization.value_codec import ValueCodec
 from tests.replicated.inside import calls_of, stored
@@ -148,6 +149,23 @@ async def test_a_dict_assigned_to_a_table_attribute_is_converted(world: World) -
     assert await world.ask("it", read(lambda self, ctx: type(self.rows).__name__)) == "Table"
 
 
+@pytest.mark.extended
+async def test_an_index_sees_the_table_that_a_dict_has_become(world: World) -> None:
+    """[ACTOR-95]"""
+
+    class Indexed(Scripted):
+        @index
+        def by_first_key(self) -> list[tuple[int]]:
+            return [(key,) for key, _ in self.rows.range()][:1]
+
+    await world.start(lambda system: system.replicate("it", Indexed))
+    await asyncio.sleep(1)
+    await world.ask("it", do(lambda self, ctx: setattr(self, "rows", {9: "a", 1: "b"})))
+    assert await world.ask("it", read(lambda self, ctx: ctx.index("it", Indexed.by_first_key).page(5))) == [
+        (1, "")
+    ]
+
+
 def share_the_dict(self: Scripted, ctx: Context) -> None:
     self.rows = self.value = {}
 
@@ -171,7 +189,7 @@ def use_a_float_key(self: Scripted, ctx: Context) -> None:
         (share_the_dict, "rows is a Table, and the dict .* another attribute shares it"),
         (share_a_value, "rows is a Table, and the dict .* another attribute shares it"),
         (share_between_rows, "a row of self.rows and a row of self.rows hold the same list"),
-        (use_a_float_key, "rows is a Table, and the dict .* its keys or values do not fit"),
+        (use_a_float_key, "rows is a Table, and the dict .* the type of a key or value does not fit"),
     ],
 )
 async def test_a_dict_that_cannot_become_a_table_fails_only_its_own_message(

@@ -5,6 +5,7 @@ import gc
 import weakref
 from contextlib import nullcontext
 from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from random import Random
@@ -106,6 +107,16 @@ async def test_a_table_in_place_of_the_fields_of_a_dataclass_is_refused(cluster)
         await client.wait_ready(5)
         _, text = await parts_of(client).actor_client.session.call("till", message, None, 10)
     assert b"its fields are not a plain map" in text
+
+
+async def test_the_first_message_sees_the_initial_values_as_later_ones_do(world):
+    class Dated(Scripted):
+        def __init__(self):
+            self.when = datetime(2027, 1, 1, tzinfo=timezone(timedelta(hours=1), "CET"))
+
+    await world.start(lambda system: system.replicate("it", Dated))
+    get_zone = do(lambda self, ctx: self.when.tzname())
+    assert await world.ask("it", get_zone) == await world.ask("it", get_zone)
 
 
 class Color(Enum):
