@@ -141,14 +141,15 @@ class Hub:
                 audience.announced = self.confirm(topic)
             if audience.announced is not None and not audience.announced.done():
                 await asyncio.shield(audience.announced)
-            # Subscribers that arrive together are all counted before the first is shown who is present.
+            # Subscribers that arrive together share one set of names. A set for each would hold n * n in all.
+            earlier = audience.shown
             await (asyncio.sleep(0) if subscriber.name else self.registry.checkpoint())
             await self.ready()
         except BaseException:
             self.remove(subscriber)
             raise
         audience.subscribers[subscriber] = None
-        self._show_first(subscriber)
+        self._show_first(subscriber, None if audience.shown is earlier else audience.shown)
 
     def remove(self, subscriber: Subscriber) -> None:
         subscriber.end()
@@ -179,13 +180,10 @@ class Hub:
                 self.registry.loop.call_later(PRESENCE_SECONDS, self._show_changes)
             self._changed[topic] = None
 
-    def _show_first(self, subscriber: Subscriber) -> None:
+    def _show_first(self, subscriber: Subscriber, names: frozenset[str] | None = None) -> None:
         if subscriber.name:
-            audience = self.audiences[subscriber.topic]
-            # A set for each of n arrivals would hold n * n names. `_show_changes` soon corrects an old one.
-            if subscriber.name not in audience.shown:
-                audience.shown = self.present(subscriber.topic)
-            subscriber.shown = names = audience.shown
+            names = names or self.present(subscriber.topic)
+            subscriber.shown = self.audiences[subscriber.topic].shown = names
             subscriber.offer((Presence(subscriber.topic, names), sys.getsizeof(names)), force=True)
 
     def _show_changes(self) -> None:

@@ -61,6 +61,16 @@ async def test_subscribers_that_arrive_together_share_one_set_of_names(systems):
         assert all(each.names is first.names for each in others)
 
 
+@on_both_kinds
+async def test_the_first_presence_lacks_a_name_that_has_just_left(systems):
+    """[ACTOR-145]"""
+    async with systems() as (system, _), news(system).subscribe(present_as="ann"):
+        async with news(system).subscribe(present_as="bob"):
+            await asyncio.sleep(1)
+        async with news(system).subscribe(present_as="ann") as events:
+            assert (await anext(events)).names == {"ann"}
+
+
 @everywhere
 async def test_message_arrives_once_subscribe_has_returned_and_until_the_block_ends(systems):
     """[ACTOR-144]"""
