@@ -74,7 +74,7 @@ class Codecs:
         self.messages.decode_limited = self._requests.decode_limited
         self._is_plain: dict[str, bool] = {}
         self.decode_exact = self._requests.exact_decoder(self._find_plain).decode
-        """Decodes a client's message if its classes are declared and plain, and it matches them exactly."""
+        """Decodes a client's message that needs no conversion, if its classes are declared and run no code."""
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
         """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)
