@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Self
+from typing import Self, cast
 
 from casty.errors import SerializationError, UnknownTypeError
 from casty.node.type_warnings import TypeWarnings
@@ -151,7 +151,8 @@ class Codecs:
     def _find_plain(self, name: str) -> DataclassCodec | EnumCodec:
         if name not in self._is_plain:
             self._types.client_codec_named(name)  # refuses a class that clients may not send
-            self._is_plain[name] = find_custom_code(self._find_and_warn(name).cls) is None
+            cls = cast("type", self._find_and_warn(name).cls)
+            self._is_plain[name] = find_custom_code(cls) is None
         if not self._is_plain[name]:
             raise SerializationError("the class has code of its own")
         return self._types.member_codec_named(name, follows_notebook=False)
