@@ -73,7 +73,7 @@ class AttributeType:
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}{advice}"
 
     def is_other_mapping(self, cls: type) -> bool:
-        """Return whether `cls` and this type are both mappings, and exactly one of them is `Table`."""
+        """Return whether `cls` is dict-like although the attribute began as a `Table`, or the reverse."""
         return (cls is Table) != (self.cls is Table) and cls in _MAPPINGS and self.cls in _MAPPINGS
 
     def was_untyped_in_0_3(self, value: object) -> bool:

@@ -74,7 +74,11 @@ class Codecs:
         self.messages.decode_limited = self._requests.decode_limited
         self._is_plain: dict[str, bool] = {}
         self.decode_exact = self._requests.exact_decoder(self._find_plain).decode
-        """Decodes a client's message that needs no conversion, if its classes are declared and run no code."""
+        """Decodes a client's message in one pass, or raises SerializationError if it needs a separate check.
+
+        That is so if clients may not send one of its classes, a class has code such as `__post_init__`, or its
+        fields must be converted from another version of the class.
+        """
         self.context = member_codec(MemberTypes(types, self._find_and_warn), CodecMode.MESSAGE)
         """The codec for context. Stored context is read with `decode_reply`, so that old timers still run."""
         self.replies = member_codec(MemberTypes(types, self.find_from_member), CodecMode.REPLY)

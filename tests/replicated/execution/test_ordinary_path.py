@@ -124,7 +124,7 @@ class Color(Enum):
 
 
 def change(actor, seed):
-    """Read, assign, share and replace some of an actor's attributes and rows."""
+    """Make up to three random changes to an actor's attributes and table rows. `seed` determines them."""
     random = Random(seed)
     for _ in range(random.randint(0, 3)):
         name = random.choice(["notes", "value", "rows"])

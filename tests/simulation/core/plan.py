@@ -140,7 +140,7 @@ class Plan:
     has_readers: bool = False
     """Whether followers also request read indexes, and name themselves as readers (READ-5)."""
     has_forwarders: bool = False
-    """Whether servers also learn of commits from the answers to commands that they have forwarded."""
+    """Whether a leader reports each commit to a random server, as if that had sent the command (COMMIT-13)."""
     load_lag: int = 0
     """The maximum time that reading old entries or a snapshot chunk from disk takes."""
     leaves_behind: bool = False
