@@ -8,7 +8,7 @@ runs:
   using: composite
   steps:
     - id: python
-      uses: actions/setup-python@v6
+      uses: actions/setup-python@v7
       with: { python-version: "3.15", update-environment: false }
     - if: runner.environment == 'github-hosted' # the kernel settings would outlast the job on any other runner
       shell: bash
