@@ -1,7 +1,5 @@
 """Entry point for the `casty` command and `python -m casty`."""
 
-from __future__ import annotations
-
 import sys
 
 from casty.cli.node import signals

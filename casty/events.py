@@ -1,7 +1,5 @@
 """Cluster events, as yielded by `DistributedActorSystem.events`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 __all__ = [

@@ -1,11 +1,11 @@
 """Exports an actor system's metrics to Prometheus. Requires the `prometheus-client` package."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
+
+lazy from prometheus_client.core import Metric
 
 from casty.base.arguments import shown_value
 from casty.cluster.system import DistributedActorSystem, parts_of
@@ -13,9 +13,6 @@ from casty.monitoring.exposition import BaseCollector, all_families, families
 from casty.monitoring.metrics import Sample, collect_actor_metrics, collect_node_metrics, measure
 from casty.runtime.host import running_loop
 from casty.system import ActorSystem, registry_of
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
 
 __all__ = ["Collector"]
 

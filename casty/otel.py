@@ -3,8 +3,6 @@
 Span names, kinds and attributes follow OpenTelemetry's semantic conventions for messaging.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar

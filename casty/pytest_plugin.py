@@ -3,8 +3,6 @@
 pytest loads this module wherever Casty is installed, so other imports are deferred until they are needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
@@ -12,13 +10,12 @@ import sys
 from collections.abc import Callable, Generator
 from importlib import import_module
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-if TYPE_CHECKING:
-    from casty.testing import Cluster
-    from casty.testing.virtual_time import Runner
+lazy from casty.testing import Cluster
+lazy from casty.testing.virtual_time import Runner
 
 _RUNNER: pytest.StashKey[Callable[[], Runner]] = pytest.StashKey()
 """Stash key for the function that lazily creates the runner shared by a test and its fixtures."""
@@ -44,8 +41,6 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
 @pytest.fixture
 def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
     """Run an `async def` test and its async fixtures in virtual time, so that sleeps finish instantly."""
-    from casty.testing.virtual_time import Runner
-
     item = request.node
     at_end = contextlib.ExitStack()
     test = item.obj
@@ -104,6 +99,4 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 @pytest.fixture
 def cluster(virtual_time: None) -> Cluster:
     """Provide a simulated `casty.testing.Cluster`, and run the test in virtual time."""
-    from casty.testing import Cluster
-
     return Cluster()

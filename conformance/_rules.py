@@ -1,7 +1,5 @@
 """The rules of the specification, loaded from `spec/protocol.toml`."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path

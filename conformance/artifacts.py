@@ -8,8 +8,6 @@ nodes/*/             config.json, argv.txt, stderr.txt and the data directory of
 timeline.html        the history of client operations, if the case records one (also as history.json)
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

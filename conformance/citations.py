@@ -8,8 +8,6 @@ Only the descriptions of cases and rules, which are written before a run, are ev
 may quote the node, and a node can name any rule, for example in an ERROR frame.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import replace

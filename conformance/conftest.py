@@ -1,7 +1,5 @@
 """Tells someone who runs `pytest conformance` how to run the suite. The suite itself never loads this file."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -8,8 +8,6 @@ The library and the suite do not import each other, so `spec/generate.py` copies
 `conformance/console.py`. This module must therefore import only the standard library.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import json

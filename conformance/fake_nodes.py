@@ -4,8 +4,6 @@
 single rule and implements just enough of the launch contract for a case to reach the bug.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The outcomes of all cases in a run of the conformance suite, and the exit status that they lead to."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """String formatting that the console reports and the HTML pages share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Write every generated file: constants, tables, schemas, golden vectors. --check lists the stale ones."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import sys

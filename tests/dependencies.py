@@ -3,8 +3,6 @@
 This module imports only what comes with pytest. It is not in `tests.support`, which imports Casty.
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from importlib import metadata

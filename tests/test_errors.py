@@ -1,7 +1,5 @@
 """Copying and pickling of Casty's public exceptions, and of an application's own errors."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import importlib

@@ -1,7 +1,5 @@
 """A caller learns the first exception inside a group that an actor or a job handler raised (ACTOR-8)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The fields `node`, `actor` and `peer` of log records (docs/operations/monitor.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`casty.otel` with the real SDK (docs/operations/monitor.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

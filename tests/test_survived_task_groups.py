@@ -1,7 +1,5 @@
 """A task group whose error was caught has no effect on later code, not even on Python 3.12."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,8 +4,6 @@
 The only changes to the pages are free ports, process ids and a faster counting loop. Any node may lead.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Builds both distributions, checks their contents, and runs each one alone in a new environment."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

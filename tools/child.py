@@ -4,8 +4,6 @@
 script that prints its address, and then answers each line of standard input with a line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

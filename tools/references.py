@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Generate the pages of `casty/docs/reference` that are derived from the code."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import re

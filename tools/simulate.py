@@ -17,8 +17,6 @@ which become ready, and that the others run nothing. Each of the other simulator
 The exit status is 0 if every seed passed. Otherwise it is 1, and the output shows how to replay the failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import shlex

@@ -1,7 +1,5 @@
 """The places that can hold an archive: a directory, or a bucket of object storage."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

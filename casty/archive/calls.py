@@ -1,7 +1,5 @@
 """Runs blocking calls to the archive's storage in threads, and times out those that hang."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final

@@ -9,8 +9,6 @@ named `clock-REAL-CLUSTER` beside the current backup, where REAL is the real tim
 in Unix milliseconds. The object expires with that backup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

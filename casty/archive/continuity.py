@@ -5,8 +5,6 @@ leader therefore compares its log with the end of the *head*: the cluster's newe
 archived after it. Backups from before the archive last changed owners do not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from casty.archive.chains import Chain

@@ -1,7 +1,5 @@
 """Deletes expired backups and ownership records from an archive, as `retention` decides (ACTOR-127)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import partial
 

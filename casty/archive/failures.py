@@ -1,7 +1,5 @@
 """Logs why a member cannot archive, and remembers the reason for its status."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from casty.base.limited_logger import LimitedLogger

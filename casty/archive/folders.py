@@ -1,7 +1,5 @@
 """Lists the folders that hold an archive's backups, checks their backup files, and logs any damage."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from functools import partial
 

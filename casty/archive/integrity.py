@@ -6,8 +6,6 @@ requires its last index. A process remembers that for the segments that it wrote
 others once. After that, a check only lists the folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Begins a new chain: takes a snapshot, and uploads it as the chain's backup (ACTOR-126)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty.archive import chains, decisions

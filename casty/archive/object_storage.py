@@ -5,8 +5,6 @@ quote signed URLs and response bodies, and S3 repeats the access key and the ses
 This module therefore never quotes or chains such an error. It recognizes the cause, and writes its own message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

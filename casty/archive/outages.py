@@ -5,8 +5,6 @@ and turn the cause of a failure into a bare timeout. Only work that has no later
 end: a restore, and the last upload of a shutdown.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Only one cluster owns an archive, by the rules in the modules `timelines` and `c
 not write stops uploading backups, but keeps serving requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import cached_property, partial
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """Tests that a bucket can hold an archive, by writing a small object to it (ACTOR-125)."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

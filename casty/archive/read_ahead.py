@@ -3,8 +3,6 @@
 A day of light writing leaves thousands of tiny log segments, whose download is dominated by latency.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator

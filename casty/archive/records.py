@@ -17,8 +17,6 @@ repeats their contents. A label is used only if its record is cold.
     directories-N/STORAGE.DIRECTORY
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

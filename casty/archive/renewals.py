@@ -6,8 +6,6 @@ is some other entry. It cannot omit them, because each batch of writes applies o
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.raft.log import Log

@@ -8,8 +8,6 @@ decisions.
 Times are Unix milliseconds, and `days` is the `archive_days` option.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from casty.archive import chains, decisions

@@ -3,8 +3,6 @@
 Times are seconds on the event loop's clock, which the caller passes in as `now`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

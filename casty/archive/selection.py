@@ -5,8 +5,6 @@ then chooses among that cluster's backups. If they may be mixed with another clu
 which backup to use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -4,8 +4,6 @@ The flush has two stages. While Raft still runs, a leader can begin a chain and 
 has stopped, the commit index is final, and a member that has led uploads the entries that remain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 A command has both only if it has a header, which it gets once the log has had an `execute` or a version.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from casty.raft.types import Entry, Index

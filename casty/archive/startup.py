@@ -6,8 +6,6 @@ cluster starts for the first time only if no other cluster owns the archive. Res
 for the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -5,8 +5,6 @@ stores data, and an operator begins the next one by handing the archive to anoth
 to a timeline by the time in its name. Times are Unix milliseconds, and ids are in hexadecimal.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

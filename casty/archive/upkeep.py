@@ -1,7 +1,5 @@
 """Runs a leader's background work on its archive: checking the current chain, and removing expired ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty.archive.chains import Chain

@@ -5,8 +5,6 @@ can no longer be compared. If they differ, or another cluster owns the archive, 
 operator decides (see `casty.archive.ownership`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

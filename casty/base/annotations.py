@@ -5,8 +5,6 @@ Evaluating an annotation runs the user's code, and raises `NameError` if a name 
 library therefore reads them through this module, and ruff bans the underlying calls elsewhere.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import inspect

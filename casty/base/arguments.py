@@ -1,7 +1,5 @@
 """Argument validation, with errors that name the argument and its value. Pure."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable

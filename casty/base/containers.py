@@ -1,7 +1,5 @@
 """Small container types: `OrderedSet`, `PendingSet` and `TreeNode`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Timeouts that share a single timer, because a timer per call would cost more than the call itself."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

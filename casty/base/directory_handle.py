@@ -7,8 +7,6 @@ on that directory's own entries.
 Windows resolves paths even so, but refuses to rename or remove a directory while a handle has it open.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

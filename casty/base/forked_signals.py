@@ -3,8 +3,6 @@
 `casty node` imports this module before it installs its handlers, so it must import nothing slow.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

@@ -6,8 +6,6 @@ module that was imported meanwhile. `isinstance` is unaffected, but code that co
 them as keys must call `unpatched` first.
 """
 
-from __future__ import annotations
-
 from datetime import date
 
 

@@ -1,7 +1,5 @@
 """Helpers for completing futures that may already be done, and for ending calls that have failed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn, cast

@@ -5,8 +5,6 @@ keys, that takes longer than an election timeout. Bytes cannot be part of a cycl
 frees such lists.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Final

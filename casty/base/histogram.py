@@ -1,7 +1,5 @@
 """A latency histogram with fixed buckets."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

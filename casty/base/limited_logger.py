@@ -1,7 +1,5 @@
 """Rate-limited logging for messages that a peer, a retry or a timer could repeat indefinitely."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Unpack

@@ -3,8 +3,6 @@
 A condition is logged when it first appears, and then every few minutes for as long as it persists.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ A log call must never raise. It runs the application's record factory, filters, 
 often in the middle of an operation that has to complete.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

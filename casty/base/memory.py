@@ -1,7 +1,5 @@
 """Detects how much memory this process can use before the operating system kills it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath

@@ -19,8 +19,6 @@ The POSIX half of this module documents each function. The Windows half explains
 Functions on hot paths are aliases on POSIX, so that they add no Python call.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

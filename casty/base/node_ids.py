@@ -1,7 +1,5 @@
 """Validation of node ids (spec HELLO-5)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tracks in-flight requests, such as asks, lookups and pings, and their deadlines. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from itertools import count

@@ -5,8 +5,6 @@ own `Platform` by setting the context variable `active` before starting the node
 callbacks and threads inherit that context.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """The type of the seeded generator that pure modules receive, since they may not import `random`. Pure."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -1,7 +1,5 @@
 """`RangeCounts`: a cache of how many keys a collection has in some large ranges. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import itemgetter
 from typing import Final

@@ -1,7 +1,5 @@
 """Measures how long each thread waits for the store's disk reads, so that time limits can leave that out."""
 
-from __future__ import annotations
-
 import threading
 import time
 

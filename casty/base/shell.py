@@ -1,7 +1,5 @@
 """Quotes the arguments of suggested commands, so that they are safe to paste into this system's shells."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

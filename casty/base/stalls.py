@@ -1,7 +1,5 @@
 """A timeout for work whose duration depends on the amount of data: it expires only when progress stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager

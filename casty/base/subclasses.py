@@ -4,8 +4,6 @@ A node that runs a `casty.testing.Version` has its own copy of the application's
 later test found that copy of an error class, it would raise an error that its own `except` clauses miss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final

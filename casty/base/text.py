@@ -1,7 +1,5 @@
 """Formats untrusted values for error messages, truncating and escaping them. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

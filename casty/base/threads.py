@@ -4,8 +4,6 @@ The event loop's default executor is unsuitable because Python joins its threads
 DNS lookup would keep the process alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A timer that is cheap to reschedule."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Start, monitor and stop the subprocesses of `casty dev` and `casty demo`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The script that `casty completion SHELL` prints makes the shell run `casty` when
 with the command line in environment variables. argcomplete then answers from the argument parser.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations/monitor.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 EXIT_REFUSED: Final = 1

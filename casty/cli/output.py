@@ -11,8 +11,6 @@ PowerShell and cmd.exe continue lines differently. Files and pipes receive unwra
 `casty node` reports its errors through this module, so it must not import rich.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

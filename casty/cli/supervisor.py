@@ -12,8 +12,6 @@ Windows has no signals, so there the supervisor joins a job object, which holds 
 them if it exits for any reason. SIGTERM becomes Ctrl-Break and the end of the command's standard input.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes  # noqa: TID251
 import json

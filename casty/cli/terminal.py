@@ -3,8 +3,6 @@
 Neither the library nor `casty node` may import this module, because it imports rich.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import TextIO, override

@@ -6,8 +6,6 @@ has one request in flight at a time, so each answer is at least as new as the on
 it. A read has no effect, and can be retried elsewhere whenever a follower seems slow.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ gevent turns threads into greenlets. Using a native thread instead would not hel
 and locks would create a second hub, and a forked child crashes when it frees that hub.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

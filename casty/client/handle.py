@@ -1,7 +1,5 @@
 """`ClusterHandle`, the interface that a client shares with a node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, overload

@@ -1,7 +1,5 @@
 """Opens a backup file or an archive as a paged store, to inspect data larger than memory offline."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Generator, Iterable, Iterator

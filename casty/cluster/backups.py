@@ -1,7 +1,5 @@
 """Serves an up-to-date snapshot to `casty backup create`, in chunks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

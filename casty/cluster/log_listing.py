@@ -3,8 +3,6 @@
 Nothing here runs the application's code or waits for the apply callback, so it works on a halted member.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 
 from casty.raft.types import Entry, EntryKind, Index

@@ -1,7 +1,5 @@
 """The built-in `$monitor` actor, which reports this node's message counts, failures and busy actors."""
 
-from __future__ import annotations
-
 from typing import Any, Final, cast
 
 from casty.actor import Asker, Context

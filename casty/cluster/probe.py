@@ -1,7 +1,5 @@
 """Liveness and readiness of the local node, independent of the health of other nodes."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import Final

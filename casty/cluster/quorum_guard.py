@@ -1,7 +1,5 @@
 """Delays a voter's exit when all nodes stop at once, so that distributed actors have a quorum to save state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

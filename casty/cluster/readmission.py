@@ -5,8 +5,6 @@ leader readmits it through a membership change (MEMBERS-12), which needs a major
 rolling restart stopped too many of those first, the cluster could never elect a leader again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Set as AbstractSet
 from typing import Final

@@ -8,8 +8,6 @@ While no instance is known, calls wait in order on the caller's node. Sends also
 has announced its shutdown. That node lets the earlier ones arrive before it stops the instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine

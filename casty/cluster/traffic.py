@@ -1,7 +1,5 @@
 """Reports how many messages, failures and commits a node has counted, for monitoring (spec MONITOR-1)."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Mapping

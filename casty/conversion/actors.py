@@ -10,8 +10,6 @@ The keys of `$replicas` were these. A time is followed by the message, its conte
     d and h                                 an index of the timers, and the history of leadership transfers
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 Their records are framed as today's are. Each format added fields to the payloads, mostly at the end.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Updates the timer handles inside encoded values. A handle holds its timer's store key, which has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

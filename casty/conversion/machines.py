@@ -4,8 +4,6 @@ A command or snapshot may begin with a header: 0xc1, a length of four bytes, and
 all of it belongs to the apply callback.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any, Final, NamedTuple
 

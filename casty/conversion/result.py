@@ -1,7 +1,5 @@
 """Builds the snapshot and the log with which a new cluster continues from old data."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from casty.conversion.actors import Actors, states_by_key

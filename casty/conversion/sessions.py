@@ -4,8 +4,6 @@ A client that got no reply sent its command again, so a log may hold a command t
 The old members ignored such entries. A conversion that decided differently would repeat or lose a command.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Defines alerts, and builds the shell commands that they suggest. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple

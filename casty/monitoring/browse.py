@@ -5,8 +5,6 @@ nodes, so stored data is never parsed as HTML. Views read this member's own copy
 contacting the leader, which keeps them available when the cluster has lost its quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Exports metrics in the Prometheus format. This is the only module that imports `prometheus_client`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Only members that allow browsing of application data record failures. Nothing is
 gone once the member that recorded it erases it or restarts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import re

@@ -1,7 +1,5 @@
 """Formats durations, counts and sentences for operators. Pure."""
 
-from __future__ import annotations
-
 
 def duration(seconds: float) -> str:
     """Format a duration, rounded down, such as "90 s", "5 min" or "3 d"."""

@@ -5,8 +5,6 @@ may report anything, so malformed entries are skipped here, and the rest of the 
 result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from itertools import islice

@@ -1,7 +1,5 @@
 """Reads the head of an HTTP/1 request (RFC 9112). The monitoring port has no use for a request's content."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from http import HTTPStatus

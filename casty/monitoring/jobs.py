@@ -1,7 +1,5 @@
 """Decides from the statistics of a job class whether it needs attention. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

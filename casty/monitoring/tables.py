@@ -1,7 +1,5 @@
 """Builds the tables that `casty status`, `casty actors` and the web page show. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Computes how many voters may fail if some of them cannot reach each other. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 

@@ -4,8 +4,6 @@ The counters stay separate for each node. The page subtracts two readings of the
 restarts, stops answering or returns causes no spike in a rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Says which version of the apply callback is in force, and which members hold a higher one back. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Addresses get reused, and two clusters can have the same name. A client therefor
 id it sees, so that its commands are never acknowledged by the wrong cluster.
 """
 
-from __future__ import annotations
-
 from casty.node.address import Address
 from casty.raft.types import ClusterId
 from casty.wire.messages import Hello

@@ -1,7 +1,5 @@
 """Dials the addresses that the `AddressBook` says are due, and records how each attempt failed."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

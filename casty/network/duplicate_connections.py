@@ -4,8 +4,6 @@ Only the dialer knows whether it has lost the older connection, or has reached o
 knows that once it has seen who answered, so the acceptor answers tentatively, and waits for it (spec PEER-24).
 """
 
-from __future__ import annotations
-
 from casty.wire.messages import Hello
 
 

@@ -1,7 +1,5 @@
 """Tracks processes that were rejected because their node id is already in use (spec HELLO-7). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final, NamedTuple
 

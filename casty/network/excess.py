@@ -9,8 +9,6 @@ A mailbox that rejects messages has no excess. When a burst has filled it before
 for it wait for the next iteration of the event loop, as a local sender does (ACTOR-4).
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections import Counter
 from collections.abc import Callable, Generator, Hashable

@@ -10,8 +10,6 @@ late addition, or an old member that has lost its disk.
 The first two refuse only incoming connections, because a node dials only where its seeds have led it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container
 from ipaddress import ip_address
 from typing import NamedTuple

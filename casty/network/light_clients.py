@@ -3,8 +3,6 @@
 Clients are not part of the mesh. A node never dials or advertises them, and accepts only requests from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Pings idle peers, and closes the connections of those that stay silent (spec PEER-9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

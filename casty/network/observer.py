@@ -1,7 +1,5 @@
 """`MeshObserver` is the interface for following the connection events of a node or a client."""
 
-from __future__ import annotations
-
 from casty.network.address_book import Dial
 from casty.network.connection import Connection
 from casty.raft.types import NodeId

@@ -7,8 +7,6 @@ nobody else needs them, so many processes behind one certificate or NAT need no 
 - `Pool` counts bytes. When it is full, only identities and connections below their fair share get more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address, IPv6Network, ip_address

@@ -1,7 +1,5 @@
 """Decides whether new TLS files may replace those in use, and whose expiry dates matter. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

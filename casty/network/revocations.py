@@ -5,8 +5,6 @@ ignores text outside PEM blocks, so other programs can still read the file. Unli
 line names a key and not a certificate, so it also covers every renewal, whichever CA signs it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

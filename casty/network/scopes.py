@@ -11,8 +11,6 @@ is connected to, before that member runs, relays or forwards anything:
 - `replicated.protocol.permissions` checks the kind and the address of each request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ buffer even if the peer has read nothing.
 limits, backpressure and the checks for progress then work as they do without TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

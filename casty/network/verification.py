@@ -1,7 +1,5 @@
 """Asks OpenSSL what it makes of a certificate: a peer's, or this process's own in a handshake in memory."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Network addresses of nodes, and parsing them from text. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from ipaddress import ip_address

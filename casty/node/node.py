@@ -1,7 +1,5 @@
 """State shared by all components of a node: its options, actors and fatal error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -15,8 +15,6 @@ A server that replaces a lost one also waits for that membership change (spec ME
 the lost server still counts as a voter, so restarting one more server could cost the cluster its quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from casty.raft.events import Passed

@@ -9,8 +9,6 @@ Each step is a configuration entry, which the leader appends once the previous o
 A later leader that finds an unfinished change rolls it back from step 1, or completes it from step 2.
 """
 
-from __future__ import annotations
-
 import math
 
 from casty.raft.configuration import MEMBERS_MAX, encode_configuration, sorted_members

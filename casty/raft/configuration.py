@@ -3,8 +3,6 @@
 `members` entries are the only ones whose data the core interprets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any

@@ -5,8 +5,6 @@ for a disk, so it makes messages wait instead: one that is passed to `State.send
 every change made before it is durable (spec PERSIST-2).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The events that go into the core, and the effects that come out of it in `Ready`."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from enum import Enum, StrEnum

@@ -1,7 +1,5 @@
 """How a follower handles its leader's requests, and AppendEntries in particular (paper §5.3, Figure 2)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from casty.raft.barrier import record_leader_commit

@@ -1,7 +1,5 @@
 """How a follower receives a snapshot from its leader, and installs it (paper §7, Figure 13)."""
 
-from __future__ import annotations
-
 from casty.raft.configuration import Configurations
 from casty.raft.membership import why_incompatible
 from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse

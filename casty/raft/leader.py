@@ -1,7 +1,5 @@
 """Leader behavior: start a term, replicate and commit entries, and step down on losing the quorum."""
 
-from __future__ import annotations
-
 from casty.raft.change import advance_change, replace_lost_servers
 from casty.raft.configuration import configurations_in, encode_configuration
 from casty.raft.events import LostData, Proposed, Role

@@ -5,8 +5,6 @@ one (spec APPEND-8). The connection identifies the sender. A process never reuse
 A response echoes the request's `seq` and term, so it matches exactly one request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Events that the core reports for logging. `casty.raft_host.notices` turns them into text."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The core requests them from storage asynchronously, one batch at a time per foll
 checked against the log, which may have changed in the meantime.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from casty.raft.events import LoadEntries

@@ -1,7 +1,5 @@
 """Settings for the Raft core, and their default values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -12,8 +12,6 @@ nothing about the follower's log or about the connection that carries the data, 
 index, a next index or the commit index.
 """
 
-from __future__ import annotations
-
 from casty.raft.events import Outgoing, Route
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.progress import Progress

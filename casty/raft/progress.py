@@ -7,8 +7,6 @@ There are three replication modes:
 - SNAPSHOT sends a snapshot in chunks, because the entries that the follower needs have been compacted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple

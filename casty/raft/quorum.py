@@ -1,7 +1,5 @@
 """`Quorum`: which servers vote, and how many of them must agree."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple

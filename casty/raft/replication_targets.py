@@ -1,7 +1,5 @@
 """Decide which servers a leader replicates its log to (spec MEMBERS-6)."""
 
-from __future__ import annotations
-
 from casty.raft.out_of_band import needs_out_of_band_heartbeat
 from casty.raft.progress import Progress
 from casty.raft.state import Leadership, State

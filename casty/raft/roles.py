@@ -1,7 +1,5 @@
 """Term and role transitions shared by elections and replication."""
 
-from __future__ import annotations
-
 from casty.raft.events import Outcome, Result, Role
 from casty.raft.notices import Following
 from casty.raft.read_index import drop_reads

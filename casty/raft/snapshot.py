@@ -1,7 +1,5 @@
 """Log compaction, and sending snapshots to followers (paper §7)."""
 
-from __future__ import annotations
-
 from casty.raft.events import LoadChunk
 from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import SendingSnapshot

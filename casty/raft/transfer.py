@@ -1,7 +1,5 @@
 """Leadership transfer to another voter (thesis §3.10; spec TRANSFER-1)."""
 
-from __future__ import annotations
-
 from casty.raft.events import Outcome, Result, TransferRequested
 from casty.raft.messages import TimeoutNow
 from casty.raft.notices import StepDownReason, SteppedDown, TransferringLeadership

@@ -1,7 +1,5 @@
 """Raft's data types: terms, indexes, servers, entries, snapshots, and what storage writes and recovers."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -14,8 +14,6 @@ Everything that decides whether a command runs is in its header. If a limit were
 instead, a release that changed it would make the members differ.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from casty.raft.types import Entry, Index

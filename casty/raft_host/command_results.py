@@ -1,7 +1,5 @@
 """What a caller of `execute` learns about a command: a status, and its data (spec EXECUTE-3). Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 type CommandResult = tuple[str, bytes]

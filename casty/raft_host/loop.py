@@ -1,7 +1,5 @@
 """Schedules the steps of the Raft core, and passes each step's output (a `Ready`) to `RaftHost`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Turns the notices reported by the Raft core into log messages."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Final, NamedTuple, assert_never

@@ -1,7 +1,5 @@
 """`RemoteAsker` stands for the caller of an ask that has arrived from another node or a client."""
 
-from __future__ import annotations
-
 from casty.actor import Progress
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.limited_logger import LimitedLogger

@@ -6,8 +6,6 @@ and in order. Nodes therefore advertise the name collisions that they know in ad
 again before they send a name that adds a collision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Chooses the connection for a node's actor messages, and lets callers wait for one that is about to open."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty.base import _protocol as p

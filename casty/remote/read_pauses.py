@@ -9,8 +9,6 @@ full mailbox and, if that actor is waiting to send, the blockers that it has hea
 node that finds its own actor in a report has found a cycle. It reads on until that actor takes another message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ reply waits until the peer has confirmed the last message of that actor and its 
 for the messages of other actors, or one stream to a busy node would make unrelated asks time out.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Each watch sends a new ask, because a reply already in flight may concern a prev
 If both asks concern the same actor, the peer replaces the earlier one, and the later reply resolves both.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Keys, error messages and tracebacks are application data, so nothing is recorded
 show such data.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Hashable
 from types import TracebackType

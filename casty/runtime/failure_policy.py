@@ -3,8 +3,6 @@
 `Cell` and `SupervisedCell` carry the decisions out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum, auto
 from typing import Any, cast

@@ -5,8 +5,6 @@ an exception. A finalizer cannot raise, so Python passes the exception to `sys.u
 it if `receive` dropped the coroutine, and otherwise issues the warning again, under the program's own filters.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

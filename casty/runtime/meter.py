@@ -4,8 +4,6 @@ Reading the clock for every message would add 20% to a local send. Instead, cell
 each batch of messages, and `Meter.read` adds the batches that are still in progress.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

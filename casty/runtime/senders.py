@@ -1,7 +1,5 @@
 """Identifies the actor that sends a message, for the rules that order other events after its messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

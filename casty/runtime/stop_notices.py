@@ -5,8 +5,6 @@ backlog to a dead worker. Even so, some messages may lie in between. The first c
 therefore moves its messages, and so the hook, to the front.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from casty.actor import ActorRef

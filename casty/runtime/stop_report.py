@@ -1,7 +1,5 @@
 """Records why an actor stopped and how many messages were lost, for its parent and the log."""
 
-from __future__ import annotations
-
 import logging
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Python can unset a variable only with the token returned when it was set. If act
 no value, the actor therefore moves to a new task with a clean context (`Cell._renew_context`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext

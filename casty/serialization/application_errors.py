@@ -1,7 +1,5 @@
 """Serialize an `ApplicationError` as its class name, message, arguments and attributes (spec VALUE-9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import MemberDescriptorType

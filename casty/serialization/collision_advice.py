@@ -1,7 +1,5 @@
 """Explains type errors that involve two classes with the same name, such as "accepts Add, not Add"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

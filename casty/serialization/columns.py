@@ -4,8 +4,6 @@ A column of containers or records is split into columns of their contents. If ms
 they are, it can also pack the containers, and no table is written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from enum import Flag
 from functools import partial

@@ -8,8 +8,6 @@ changed class.
 A command's writer also applies `matchers`, which cover the hints that readers do not look into.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

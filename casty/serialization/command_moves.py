@@ -9,8 +9,6 @@ A reader considers only the classes that it advertises (PEER-16). All members of
 and the leader can foresee whether a member will read a command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import chain

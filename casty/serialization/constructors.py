@@ -1,7 +1,5 @@
 """Find out which of the application's code runs when a record is created or read, and what it sets. Pure."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from abc import ABCMeta

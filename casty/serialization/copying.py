@@ -4,8 +4,6 @@ The messages and replies of nested asks never leave the process, but actors must
 The copier reports no errors: it leaves every doubtful value to the codec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta

@@ -4,8 +4,6 @@ Decoding a class runs its constructor, default factories and validators. Members
 in the application's packages, but a client must not be able to pick, say, the class that loads the settings.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Final

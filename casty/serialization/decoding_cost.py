@@ -4,8 +4,6 @@ One unit is the cost of a number or a string that msgpack decodes in C. Whatever
 an extension value, and each value that must be hashed, copied or rearranged afterwards.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.base import _protocol as p

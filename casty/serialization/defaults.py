@@ -9,8 +9,6 @@ A default is constant if it is a value, or if its factory is one of these:
 Calling a factory twice would prove nothing, because `date.today` also gives the same result both times.
 """
 
-from __future__ import annotations
-
 import typing
 from collections import Counter, deque
 from dataclasses import MISSING, Field

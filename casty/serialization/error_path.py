@@ -4,8 +4,6 @@ The search blocks the event loop, and encoding each part separately is far slowe
 only a small value is examined part by part. A large one is first narrowed down to the child that fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

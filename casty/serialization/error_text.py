@@ -4,8 +4,6 @@ Decoding errors are sent to the client whose value caused them. Exceptions often
 decoded object may hold more than the client sent, such as a secret that a default factory has read.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections import Counter, defaultdict, deque

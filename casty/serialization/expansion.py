@@ -1,7 +1,5 @@
 """Rewrite an encoded value without tables and shared objects, for code that reads values without classes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import repeat
 from typing import Any

@@ -4,8 +4,6 @@
 for tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType
 from typing import Any, Final, NamedTuple

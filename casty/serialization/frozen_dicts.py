@@ -5,8 +5,6 @@ advertises the class like any registered one, and a command that holds one is re
 An application may register the class again with its own functions, which then apply to all its values.
 """
 
-from __future__ import annotations
-
 from casty.serialization.packing import is_map
 
 

@@ -9,8 +9,6 @@ The objects come first, each after those that it holds. If one were written at i
 place could be decoded before it, because a decoder reads dict keys and optional fields in another order.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -5,8 +5,6 @@ long chain of slots. The only way to tell is to follow the probes, giving up onc
 sequences are described in CPython's `Objects/dictobject.c` and `Objects/setobject.c`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

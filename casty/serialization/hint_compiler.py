@@ -4,8 +4,6 @@ A matcher accepts every value that a type checker would. A hint that cannot be r
 such as a protocol, matches any value.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import typing

@@ -4,8 +4,6 @@ Even `getattr`, `vars` and `isinstance` can call a metaclass, a property or a la
 names that a node looks up, so these functions go straight to the interpreter's own descriptors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Final, TypeGuard

@@ -9,8 +9,6 @@ import, and forgets an import once it is complete. We therefore read the source 
 import only when a member's value names one of its classes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

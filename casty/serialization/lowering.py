@@ -1,7 +1,5 @@
 """The part of `Encoder` that `columns` and the generated functions use. `Encoder` documents each member."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol

@@ -4,8 +4,6 @@
 the checks in `field_types`, because a stricter reader would refuse what is already in a log or a store.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

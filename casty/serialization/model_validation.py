@@ -6,8 +6,6 @@ and validates them strictly in one call. This shortcut can only accept. In every
 refusal, `PydanticCodec.validate` decides about one model at a time.
 """
 
-from __future__ import annotations
-
 import sys
 import typing
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Validators get a copy of each field, because they may change a value in place. A
 are compared with those that were sent, because the receiver gets the latter.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Set
 from copy import deepcopy

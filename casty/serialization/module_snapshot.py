@@ -1,7 +1,5 @@
 """Detect cheaply whether the cached result of resolving some classes' annotations may be out of date."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 

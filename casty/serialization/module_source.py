@@ -1,7 +1,5 @@
 """Read what a module imports and which classes it defines, without running the module."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import hashlib

@@ -4,8 +4,6 @@
 import, msgpack defines and exports new classes, but its C extension still accepts and raises only the old ones.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Tables of msgpack's formats by their first byte, for code that scans a value without decoding it."""
 
-from __future__ import annotations
-
 from types import MappingProxyType
 from typing import Final
 

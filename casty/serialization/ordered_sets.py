@@ -8,8 +8,6 @@ CPython reads a set's hash table directly only to build another set, to pop and 
 as `list`, `str.join` and unpacking, calls `__iter__` on a subclass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Set
 from copy import deepcopy
 from itertools import chain, filterfalse

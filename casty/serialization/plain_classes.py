@@ -5,8 +5,6 @@ used as a dict key or set element, or freed. Without TLS anyone can claim to be 
 of any imported library, so the inspection itself must not run the class's code either.
 """
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import MISSING, Field
 from enum import Enum, EnumType, Flag

@@ -4,8 +4,6 @@ Such an object is not stored: loading builds a new one. The other holder would g
 change through one of the two would not show in the other.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The fields of every kind of record are described as `dataclasses.Field` objects.
 pydantic, because any process that defines a model has already done so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A name collision occurs when one application version has several classes with th
 different modules. Such classes are never taken for one another, even if a later version keeps only one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ Deep copies would cost many times as much as decoding the values. A savepoint on
 and record holds. It treats all values of one class together, so that its loops run in C.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import lru_cache, partial

@@ -5,8 +5,6 @@ It stays an ordinary set, because another order would make the replay of a log g
 iterates in the order of its encoding.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 from datetime import datetime, time, timedelta

@@ -3,8 +3,6 @@
 The functions take the list that `ValueCodec.encode` fills as `seen`, which has an item for each occurrence.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import Final

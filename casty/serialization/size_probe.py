@@ -9,8 +9,6 @@ that has been seen before lets the walk take a few steps. The probe never refuse
 affects only how soon the error comes.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress

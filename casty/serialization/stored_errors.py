@@ -3,8 +3,6 @@
 Annotated attributes are treated like dataclass fields. All other attributes are preserved as they are.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Generator

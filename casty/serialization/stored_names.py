@@ -3,8 +3,6 @@
 The two differ only in classes that are decorated with `casty.stored_as`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Find the record and enum classes that type hints refer to, so that a node can accept them in messages."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -1,7 +1,5 @@
 """Decide how a time's zone travels: as the name of a `ZoneInfo`, or as a fixed UTC offset."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime, time, timezone, tzinfo
 from typing import Final

@@ -1,7 +1,5 @@
 """Validates the arguments of `distribute`, and of `ref` for a distributed actor."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, cast, get_origin
 

@@ -6,8 +6,6 @@ were sent, and resending them in their original order preserves the order for ev
 all of them, so a paused queue does not switch to another route while any call is in flight.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -8,8 +8,6 @@ The old owner is about to exit, so a handover cannot wait for room in a mailbox.
 read each other's connections whatever their excess (`casty.network.excess`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

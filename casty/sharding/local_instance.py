@@ -1,7 +1,5 @@
 """Lets the detector of deadlocks follow a wait for a distributed actor that runs on this node (ACTOR-5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

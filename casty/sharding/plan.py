@@ -1,7 +1,5 @@
 """Decides which shards of distributed actors a node should start or stop serving. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Protocol
 

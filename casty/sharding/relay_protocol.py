@@ -4,8 +4,6 @@ The application's message, context variables and reply are nested in these array
 relays them needs none of the application's classes.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import SECONDS_MAX

@@ -1,7 +1,5 @@
 """The storage interface for a Raft server's hard state, log and snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 

@@ -16,8 +16,6 @@ frozen. Owners therefore record their work only after a crash. A memory-mapped f
 into it also waits, with the GIL held, and it raises SIGBUS if a full disk cannot allocate the page.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -5,8 +5,6 @@ misreading new kinds of entry or snapshot. A file gets the lowest number that do
 would prevent a rollback for no reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """In-memory storage for nodes without a data directory, with fault injection for tests (spec STORE-15)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from zlib import crc32

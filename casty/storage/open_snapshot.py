@@ -8,8 +8,6 @@ only its envelope, in which all integers are big-endian:
 The index is derived data. One that is missing, corrupt, of another version or of another snapshot is ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from struct import Struct

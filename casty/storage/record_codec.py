@@ -3,8 +3,6 @@
 storage.md lists the fields. A named tuple is encoded as an array of its fields, in declaration order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -10,8 +10,6 @@ atomically, and a header never spans two sectors. `blanks` counts the payload's 
 than that on disk means that some sectors were never written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum

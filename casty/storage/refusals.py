@@ -3,8 +3,6 @@
 Each message explains how to fix the problem, because attempting the wrong fix can lose data.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from casty.base.shell import shell_word

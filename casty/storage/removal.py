@@ -1,7 +1,5 @@
 """Deletes obsolete segments and snapshots in a background thread, so that writes never wait for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from queue import SimpleQueue

@@ -1,7 +1,5 @@
 """The in-memory state that results from applying a sequence of storage writes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Otherwise, damage would only surface as a failed restart, when other replicas might be damaged too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import PurePath

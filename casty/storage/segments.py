@@ -4,8 +4,6 @@ The active segment has a name like ``0000000007.open``, and is renamed to ``0000
 successor exists. If the newest segment in a directory is closed, a segment has therefore been lost.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Measures free disk space, and lets writers reserve space before they write."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Callable, Generator

@@ -4,8 +4,6 @@ Simulating a day of heartbeats takes minutes. Timers and jobs follow the wall cl
 follow the monotonic clock, so we can move just the wall clocks forward whenever the cluster is idle.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any, Final, cast
 

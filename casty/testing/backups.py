@@ -1,7 +1,5 @@
 """Check that a new application version can read the replicated actors in a backup."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections import deque

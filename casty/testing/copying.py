@@ -1,7 +1,5 @@
 """An actor system that exposes accidental reliance on objects shared between actors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

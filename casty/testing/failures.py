@@ -1,7 +1,5 @@
 """Fails a test when an actor fails and there is no caller to receive the error."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from contextlib import contextmanager

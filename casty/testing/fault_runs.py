@@ -1,7 +1,5 @@
 """Check that an application's replicated state survives randomly injected faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Check the outcomes that callers observed against what the members actually applied. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 

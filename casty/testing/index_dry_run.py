@@ -1,7 +1,5 @@
 """Simulates building indexes from a backup, to find the actors on which a real build would fail (ACTOR-122)."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A test actor that records the messages it receives and the termination of actors it watches."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ Equal states can serialize differently, because restoring a dict or set may chan
 chooses the format, so we try the common ones. Snapshots in any other format must be identical.
 """
 
-from __future__ import annotations
-
 import copyreg
 import gzip
 import json

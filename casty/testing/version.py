@@ -1,7 +1,5 @@
 """Run simulated nodes on different versions of an application, whose modules have the same names."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -3,8 +3,6 @@
 Use `run` for a single coroutine, and `Runner` to share an event loop between a test and its fixtures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Generator

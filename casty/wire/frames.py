@@ -5,8 +5,6 @@ A frame consists of a type, a length-prefixed name and a length-prefixed payload
 that precede an invalid frame are still delivered, and the size limit can change between frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Buffer
 from struct import Struct
 from typing import Any, Final, NamedTuple

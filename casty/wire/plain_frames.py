@@ -4,8 +4,6 @@ Values are always encoded for Casty's own nodes, with tables and optional fields
 need the plain form, so their connections pay for a second pass, and the encoder needs no second mode.
 """
 
-from __future__ import annotations
-
 from casty.base import _protocol as p
 from casty.base.addresses import is_reserved
 from casty.errors import MessageTooLargeError

@@ -4,8 +4,6 @@ Decoding performs all stateless validation: field types, the member list, and th
 Checks against the local log are left to `casty.raft`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from types import MappingProxyType

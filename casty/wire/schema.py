@@ -1,7 +1,5 @@
 """Validate frame payloads against the specification's field tables. Errors cite the violated rule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard

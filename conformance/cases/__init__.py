@@ -17,8 +17,6 @@ many lies that another correct design does not, so follow these rules even if Ca
   entries. Select a request by its term or its entries.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import walk_packages
 

@@ -1,7 +1,5 @@
 """Client workloads that run during a case, and the checks on their results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A live cluster: several nodes under test, connected through the recording proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -5,8 +5,6 @@ step down, start an election or disconnect. The suite has *stalled* if its event
 `STALL_FRACTION` of one of the timeouts that were in effect. See "Stalls" in the README.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_right

@@ -4,8 +4,6 @@ The observer never sends requests. It considers a node the leader while others a
 A frame that the proxy dropped is evidence about its sender, but not about its receiver.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ are found by their environment variable `CONFORMANCE_RUN`.
 that the suite holds open, then kills whatever is left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ afresh. After each frame, the replayer waits for as many responses as were recor
 has a new storage id, which is substituted for the recorded one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress

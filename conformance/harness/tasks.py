@@ -1,7 +1,5 @@
 """A task group for the concurrent steps of a case."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

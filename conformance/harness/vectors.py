@@ -1,7 +1,5 @@
 """The golden vectors of `spec/vectors`, as bytes that a case can send to a node."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ explains all their results, and `timeline` and `page` draw a history. The client
 `conformance.harness.workload` and `conformance.store`.
 """
 
-from __future__ import annotations
-
 from conformance.history.checker import Result, Verdict, check
 from conformance.history.operation import Operation, read_history, write_history
 

@@ -4,8 +4,6 @@ Each key is checked alone, because a history is linearizable if the history of e
 be decided within the budget is INCONCLUSIVE.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The sequential model of one `$kv` key, against which histories are checked (spec/launch.md)."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple, TypeGuard
 

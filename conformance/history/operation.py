@@ -1,7 +1,5 @@
 """A client's key-value operation with its timing and outcome, and the file format of a history."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Draws a history as a static HTML page: an overview by node, then a detailed view by client."""
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

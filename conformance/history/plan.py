@@ -1,7 +1,5 @@
 """Generates random client operations, with unique values and few per key to keep checking feasible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

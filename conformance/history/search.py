@@ -6,8 +6,6 @@ with an unknown outcome may take effect at any time after its call, or never. Ha
 never helps, so a combination is pruned if it was already visited with at least as many left.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

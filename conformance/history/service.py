@@ -1,7 +1,5 @@
 """Summarizes how each node served its clients, and with which errors, for reports and timelines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby

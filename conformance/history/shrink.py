@@ -1,7 +1,5 @@
 """Shrinks a non-linearizable history to its first wrong result and the operations that prove it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Draws a history as text for a terminal, and extracts the periods of faults from a trace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

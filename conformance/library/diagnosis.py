@@ -4,8 +4,6 @@ The text states only what the suite has observed. The suite cannot read messages
 a timeout that sends something, and it cannot tell which membership changes have taken effect.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Draws the events of a failed test run of a Raft library as a sequence diagram in SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from html import escape
 from typing import Final

@@ -1,7 +1,5 @@
 """Carries the progress of long cases from the worker processes to the console, through files."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Helpers for logs, configurations and quorums, and the exception that reports a violated rule."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Generator
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Checks the responses that the actors `$kv`, `$log` and `$cluster` give to clients (spec/launch.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A simulated follower, which stores and answers what the node under test sends while it is the leader."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

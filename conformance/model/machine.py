@@ -1,7 +1,5 @@
 """Models the state that a log produces in `$kv` and the store (spec/launch.md, spec/replicas.md)."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares the results of several runs side by side, as a text table or an HTML page."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Every report takes its "n of m" from here, so that none of them claims a pass without full evidence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Counting cases would mislead, because a few are long and most others take about 
 therefore has a typical duration, which is corrected by the speed of the cases that have finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads the evidence for an outcome from its artifacts, for `templates/evidence.html` to show."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape

@@ -1,7 +1,5 @@
 """Writes and removes a run's report files: `report.html`, `results.json` and `badge.json`."""
 
-from __future__ import annotations
-
 import json
 import xml.etree.ElementTree as ET
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Defines the color and symbol of each result state, for the HTML pages that show results."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.outcome import State

@@ -1,7 +1,5 @@
 """Runs an `ADAPTER client` process and validates each line of its output (spec/store.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -8,8 +8,6 @@ A power cut must never discard data that a real disk would have kept. If a node 
 module cannot track, `untracked_sync` gives the reason and the case has no verdict.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

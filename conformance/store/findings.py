@@ -1,7 +1,5 @@
 """Explains a linearizability violation, such as a lost write or a stale read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ keys, as do the first writes after an error or a partition. Readers poll the lat
 detect stale reads, and their node's in-flight write to detect dirty reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

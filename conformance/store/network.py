@@ -4,8 +4,6 @@ A partition is a routing rule that drops packets in one direction between two no
 so all peers reach a node at the same address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

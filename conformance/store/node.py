@@ -1,7 +1,5 @@
 """Manages an `ADAPTER node` process, along with its children, network and disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

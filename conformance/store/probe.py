@@ -1,7 +1,5 @@
 """Asks an adapter for its greeting before the first case."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import tempfile

@@ -7,8 +7,6 @@ lists
 the steps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random

@@ -8,8 +8,6 @@ We do not use libseccomp: its Python bindings lack notifications, and versions b
 WAIT_KILLABLE_RECV. Without that flag, every signal from the Go runtime would restart a sync.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

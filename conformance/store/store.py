@@ -1,7 +1,5 @@
 """The store under test: its nodes and clients, fault injection, and the final verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ The kernel reports a missing interpreter as "No such file or directory", as if t
 A carriage return at the end of a `#!` line has the same effect, because it becomes part of the name.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Runs many cases in parallel with pytest workers, and collects the outcomes and the exit status."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

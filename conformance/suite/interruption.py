@@ -4,8 +4,6 @@ Python's default handler raises KeyboardInterrupt at an arbitrary point. If that
 closes or an object is finalized, the exception is lost or a resource stays open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -4,8 +4,6 @@
 the cases that an interrupted run did not reach.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

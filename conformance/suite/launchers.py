@@ -7,8 +7,6 @@ one. The process that the suite starts must therefore itself listen on the port 
 merely selects the advice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

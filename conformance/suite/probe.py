@@ -1,7 +1,5 @@
 """Checks the command under test before the first case: whether it starts, and what it declares."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Generates `spec/reading.md`, the reading list for each level and capability, with word counts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby

@@ -9,8 +9,6 @@ The replay therefore reproduces a follower fully but a leader only in part. A sn
 old storage id will have an invalid checksum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

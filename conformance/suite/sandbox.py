@@ -4,8 +4,6 @@ The case runs as PID 1, so the kernel kills all other processes when it exits. I
 input, so nothing outlives an interrupted or killed suite.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ It reads the case's id and settings from stdin, runs the case, and prints its ou
 if stdin is closed, so that it cannot outlive the suite.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The starters: working nodes and adapters that `conformance new` copies for a user to change."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

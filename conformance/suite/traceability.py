@@ -1,7 +1,5 @@
 """Generates `RULES.md`, the table of which cases check which rules."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks a case's trace while the case runs, so that no node can delay the verdict or fill the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

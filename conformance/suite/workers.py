@@ -1,7 +1,5 @@
 """Chooses how many cases run at the same time."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

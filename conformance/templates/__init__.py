@@ -1,7 +1,5 @@
 """The Jinja templates of the suite's HTML pages, and the function that renders them."""
 
-from __future__ import annotations
-
 import shlex
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Encodes and decodes trace records as JSON Lines."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final, assert_never, cast, get_args

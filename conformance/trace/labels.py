@@ -1,7 +1,5 @@
 """Short labels and colors for the messages in a diagram."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 from conformance.wire.describe import members_text, value_text

@@ -5,8 +5,6 @@ connections and kills. Reports show frame numbers instead, which start at 1 and 
 then find the same frame with `wire-dump wire.jsonl`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ The suite records TCP streams, but capture tools read packets. This module produ
 without loss or reordering would carry: a handshake, segments with one acknowledgment each, and a FIN or RST.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ annotation is a UDP packet with one of these texts:
 - `casty-trace suite-sends`: from now on, the suite sends the TCP stream with the same addresses and ports.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ Time runs from top to bottom. `svg` returns an image to embed, and `page` a comp
 self-contained, and support light and dark mode.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from html import escape
 from math import atan2, degrees, log2

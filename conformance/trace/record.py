@@ -4,8 +4,6 @@ Every record has a `time` in seconds since the trace began. Records about a conn
 number.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Finds snapshot transfers that repeat instead of finishing, so that a failure report can point them out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple

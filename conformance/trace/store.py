@@ -1,7 +1,5 @@
 """Stores a trace in memory and in a JSON Lines file that stays readable if the writer is killed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The style sheet and legend of message diagrams, for light and dark mode."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STYLE: Final = """

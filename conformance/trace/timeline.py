@@ -5,8 +5,6 @@ AppendEntries is the leader of its term, and a node that responds is a follower.
 leader announces it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The data model of a message diagram: a timeline and its row types."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

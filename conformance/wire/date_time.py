@@ -1,7 +1,5 @@
 """The canonical text encoding of dates and times (VALUE-4)."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Sequence

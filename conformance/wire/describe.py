@@ -1,7 +1,5 @@
 """Formats one-line summaries of messages. Also re-exports `tree` and `hexdump`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Decodes a frame stage by stage and collects all errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

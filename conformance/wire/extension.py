@@ -1,7 +1,5 @@
 """Encodes and decodes the extension types listed in `spec/messaging.md`."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import re

@@ -1,7 +1,5 @@
 """Frames (FRAME-1), and the `FrameReader` that splits a stream into them (FRAME-2, FRAME-4)."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The header before a strict command, with its time, version and session (EXECUTE-1)."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from conformance.wire.msgpack_reader import PackedError

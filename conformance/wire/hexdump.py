@@ -1,7 +1,5 @@
 """Formats bytes as a hex dump, with carets below a range of interest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

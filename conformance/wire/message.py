@@ -1,7 +1,5 @@
 """Converts between frames and messages, whose fields have the names used in the specification."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -5,8 +5,6 @@ data. It does not recurse, and never allocates memory on the basis of a declared
 left as bytes, which a further call of `read` can parse.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

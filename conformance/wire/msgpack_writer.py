@@ -1,7 +1,5 @@
 """Writes canonical msgpack (PAYLOAD-7). `Raw` and `Pairs` let cases write invalid payloads too."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The errors of frame decoding, and helpers that describe where they are and what was found."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 type Stage = Literal["frame", "msgpack", "schema", "value"]

@@ -1,7 +1,5 @@
 """Formats batches with their keys and values decoded (REPLICA-2, REPLICA-6, JOB-3, CHANGES-1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final

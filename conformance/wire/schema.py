@@ -1,7 +1,5 @@
 """Reads a payload's fields and checks their types against `spec/wire.md` (PAYLOAD-1 to PAYLOAD-4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Checks the values of a payload's fields, as far as that is possible without knowing the receiver's state."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

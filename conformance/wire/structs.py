@@ -1,7 +1,5 @@
 """The structs of `spec/wire.md`, which are parts of messages."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -5,8 +5,6 @@ paid for with a byte of the table's padding before it is built. The work is ther
 of the table, whatever numbers it contains.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Lists the fields of a frame with their positions in the bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

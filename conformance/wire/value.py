@@ -15,8 +15,6 @@ The decoder never looks up or constructs a type that a peer names (VALUE-2). As 
 1.0 and true are equal, so a value with two of them is rejected (VALUE-6).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

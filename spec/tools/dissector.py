@@ -1,7 +1,5 @@
 """Write the tables of `tools/wire_dump/casty.lua`, the dissector for Wireshark and tshark."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from spec.tools.protocol import Field, Protocol

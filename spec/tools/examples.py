@@ -1,7 +1,5 @@
 """Format a golden frame as an annotated hex dump, for `tables.py`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

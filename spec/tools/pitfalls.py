@@ -1,7 +1,5 @@
 """Write `pitfalls.md` from `pitfalls.toml`, and check that each test and rule it names exists."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence

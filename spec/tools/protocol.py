@@ -1,7 +1,5 @@
 """Read `protocol.toml` into typed values."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass

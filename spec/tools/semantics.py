@@ -1,7 +1,5 @@
 """Check `protocol.toml` for contradictions, such as repeated ids and references to missing types."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ NAME is one of `frame`, `limits`, `types`, `fields TYPE` (or `fields TYPE.form`)
 `errors`, `ask errors`, `rules PAGE`, `example VECTOR-ID`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 

@@ -4,8 +4,6 @@ This must run as process 1 of new user and PID namespaces, so it needs no root, 
 arguments are the command that starts a program, with `{}` in place of `server` or `client`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """An application with several modules works on several hosts, however it is installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import site

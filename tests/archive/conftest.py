@@ -1,7 +1,5 @@
 """Fixtures for the tests of continuous backup."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.base import platform

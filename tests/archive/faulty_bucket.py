@@ -1,7 +1,5 @@
 """An in-memory stand-in for an S3 bucket, for tests that inject failures or damage stored backups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from casty.archive.object_storage import ColdStorageError

@@ -1,7 +1,5 @@
 """A small application with continuous backup, and helpers that inspect its archive."""
 
-from __future__ import annotations
-
 import casty
 from casty.archive import chains
 from casty.archive.archiver import ArchiveStatus

@@ -1,7 +1,5 @@
 """A minimal S3 server, for the faults that a real one does not produce on request."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 `tests/archive/s3` runs the same tests against an S3 server.
 """
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the file formats in a backup archive, and of reading damaged or hostile files."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gzip

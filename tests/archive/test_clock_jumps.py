@@ -1,7 +1,5 @@
 """Tests that `casty restore --until TIME` is exact or refuses after a node's clock has jumped ahead."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

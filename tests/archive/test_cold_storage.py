@@ -1,7 +1,5 @@
 """Tests of archives in which an age rule has moved the older objects to cold storage."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

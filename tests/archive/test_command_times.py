@@ -1,7 +1,5 @@
 """`casty restore --until` uses the times in the headers of commands, or says why it cannot (ACTOR-128)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

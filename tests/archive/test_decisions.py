@@ -3,8 +3,6 @@
 A *chain* is one backup and the log after it. A *verdict* says whether a chain matches the leader's own log.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from casty.archive import decisions

@@ -1,7 +1,5 @@
 """Tests that a backup directory is safe to use while an attacker swaps its files between two system calls."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable

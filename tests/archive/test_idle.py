@@ -4,8 +4,6 @@ They also cover two background tasks: erasing deleted data from the members' dis
 current backup and the log after it (a *chain*) can still be restored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests of backups that are stored in several pieces, and of what their interruption leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 They use a fake server. `tests/archive/s3` uses a real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

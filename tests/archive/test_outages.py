@@ -1,7 +1,5 @@
 """Tests of shutdowns, backups and restores while some or all of an archive is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ They cover changing the owner with `take-over`, copied data directories, two clu
 the diverged histories that Casty 0.5 left in archives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

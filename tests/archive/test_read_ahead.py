@@ -1,7 +1,5 @@
 """Tests that a restore downloads several archive files at once, but holds only a few chunks in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

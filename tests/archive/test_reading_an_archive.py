@@ -3,8 +3,6 @@
 They must see the right state, use little memory, and refuse damaged or forged data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import shlex

@@ -1,7 +1,5 @@
 """Tests that `casty restore` from a backup archive is exact, or else refuses and leaves nothing behind."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of how `casty restore` treats files already in its destination, such as those of a killed restore."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -4,8 +4,6 @@ A *chain* is one full backup and the log after it. A *timeline* is the period in
 archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -3,8 +3,6 @@
 `tests/archive/s3` repeats these tests with an S3 bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Tests of which cluster's data a restore reads from an archive with several owners, and when it refuses."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

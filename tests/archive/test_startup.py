@@ -1,7 +1,5 @@
 """Tests that a new or restored cluster refuses to start if its archive holds another cluster's backups."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import shutil

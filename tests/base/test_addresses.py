@@ -1,7 +1,5 @@
 """Tests `is_plain_address`, the shortcut that skips full validation for addresses such as "cart/7"."""
 
-from __future__ import annotations
-
 from casty.base.addresses import is_plain_address, is_reserved
 from casty.replicated.store.keys import is_address
 from casty.runtime.registry import check_name

@@ -1,7 +1,5 @@
 """The garbage collector's work does not grow with the stored keys. This depends on the version of Python."""
 
-from __future__ import annotations
-
 import gc
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """`LogLimiter` suppresses repeated log lines."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the file operations in `casty.base.native` behave alike on Linux, macOS and Windows."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """`PendingRequests` and `Search`, without a network."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 from unittest.mock import Mock

@@ -3,8 +3,6 @@
 `tests/monitoring/test_alerts.py` runs the POSIX quoting through Bash.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`Timer`, with a clock that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """The rendered chart matches the code. `tools/dev deploy-check kubernetes` runs it in real pods."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

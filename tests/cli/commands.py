@@ -1,7 +1,5 @@
 """Runs `casty` in this process, while the nodes that it talks to are other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

@@ -1,7 +1,5 @@
 """A small ticketing application, and helpers that run `casty` commands against it."""
 
-from __future__ import annotations
-
 import io
 import json
 import shlex

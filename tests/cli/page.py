@@ -5,8 +5,6 @@ The pages share one cluster, in the order of `PAGES`.
 A line `...` on a page stands for any number of lines. `page_output.txt` has those commands' whole output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """`casty restore` and `casty recover` make a new cluster from files, or leave everything as it was."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`casty certificates`: its files, and a real node that uses them."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import ssl

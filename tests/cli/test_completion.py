@@ -1,7 +1,5 @@
 """Tests tab completion for the `casty` command, in a real bash."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Console output adapts to terminals, limited encodings and broken streams."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

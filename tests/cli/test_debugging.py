@@ -1,7 +1,5 @@
 """The debugging guide, with a real pdb in a real `casty dev`."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests when a `casty` command without an address tries the local `casty dev` cluster instead of failing."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys

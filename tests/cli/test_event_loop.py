@@ -1,7 +1,5 @@
 """The event loop of `casty node`, and a cluster on uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

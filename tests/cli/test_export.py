@@ -1,7 +1,5 @@
 """Tests that `casty export` writes all actors of a backup to a new SQLite file, or leaves nothing behind."""
 
-from __future__ import annotations
-
 import enum
 import json
 import math

@@ -1,7 +1,5 @@
 """What a new user meets first: closed pipes, a wrong cluster name, log levels and pasted addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

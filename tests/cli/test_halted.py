@@ -1,7 +1,5 @@
 """The commands explain a halted member, and let an operator roll out its fix: full nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Operator commands for inspecting and managing jobs, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

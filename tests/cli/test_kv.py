@@ -1,7 +1,5 @@
 """The key-value store without a cluster: the same commands give the same state."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The launch contract of `spec/launch.md`, with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`casty members` and `casty transfer-leadership` look at the cluster before they change it."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

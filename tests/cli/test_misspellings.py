@@ -1,7 +1,5 @@
 """Tests how `casty` reports misspelled commands, options, configuration keys and environment variables."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -3,8 +3,6 @@
 Casty 0.2.0 wrote the files in the archive: one node with replicated actors was backed up, and later killed.
 """
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Error handling in the cluster administration commands. `test_docs.py` covers the happy path."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Tests that the output of `casty` fits a terminal, stays complete in a pipe, and escapes untrusted text."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

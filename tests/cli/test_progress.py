@@ -1,7 +1,5 @@
 """Long commands show their progress, and time out only when it stops (ACTOR-104)."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `casty dev --reload`, mostly by editing an application's source while real nodes run it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The actors `$kv`, `$echo`, `$sleep` and `$raft`, used by a client over the network."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """`casty status` reports the actual state of a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

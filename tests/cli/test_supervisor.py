@@ -1,7 +1,5 @@
 """The supervisor reports how its command ended, and leaves no descendant running."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

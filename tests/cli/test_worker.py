@@ -1,7 +1,5 @@
 """Tests of `casty worker` as a real process. This module also serves as its application."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

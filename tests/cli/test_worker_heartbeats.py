@@ -4,8 +4,6 @@ The tests print how long each reaction took (see them with `pytest -s`), but req
 long before the job's timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Actors for the client tests, and helpers for finding a `Cluster`'s addresses."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass
 from fractions import Fraction

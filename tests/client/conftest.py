@@ -1,7 +1,5 @@
 """Fixtures: a cluster in virtual time and a client connected to it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

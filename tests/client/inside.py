@@ -1,7 +1,5 @@
 """Accessors for the internals of `casty.client`, for tests that cannot use public names."""
 
-from __future__ import annotations
-
 import inspect
 
 from casty import Client

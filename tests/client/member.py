@@ -3,8 +3,6 @@
 python -m tests.client.member NODE_ID SIZE [SEED]
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

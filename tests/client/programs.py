@@ -3,8 +3,6 @@
 python -m tests.client.programs PROGRAM SEED KEY
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """The blocking client, with real threads and processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

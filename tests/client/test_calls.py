@@ -1,7 +1,5 @@
 """Client calls, errors and shutdown, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import aclosing, contextmanager

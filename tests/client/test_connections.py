@@ -1,7 +1,5 @@
 """How a client finds the leader and follows it over a single connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

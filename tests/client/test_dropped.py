@@ -1,7 +1,5 @@
 """An asyncio client closes itself once nothing uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Without seeds, a client is configured from the environment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that a client with `reads="followers"` has a follower serve its queries and `observe` calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter as Tally

@@ -1,7 +1,5 @@
 """An event loop that runs in a greenlet is invisible to the thread's other greenlets."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

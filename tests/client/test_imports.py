@@ -1,7 +1,5 @@
 """A client does not load the server, and a node does not load rich. import-linter cannot see lazy imports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from configparser import ConfigParser

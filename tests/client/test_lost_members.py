@@ -1,7 +1,5 @@
 """A client survives the loss of the members that were handling its leases and messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients with certificates, on real sockets."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import replace
 from pathlib import Path

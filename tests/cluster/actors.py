@@ -1,7 +1,5 @@
 """Actors and messages that several cluster tests use."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from enum import Enum

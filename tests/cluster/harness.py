@@ -4,8 +4,6 @@ The helpers work both in virtual time and with real sockets. To kill or partitio
 `casty.testing.Cluster` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

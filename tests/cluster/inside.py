@@ -1,7 +1,5 @@
 """The internals of `casty.cluster`, for tests that cannot use public names."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty import DistributedActorSystem

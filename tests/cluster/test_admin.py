@@ -1,7 +1,5 @@
 """Membership changes and leadership transfer through the public API."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Actors that use the log: which failed calls they survive, and how a rejection reaches their caller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Each call has a scenario, which passes the call to `Trial.cancel` and then records what became of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """Tests that a client can make a node construct only classes that the application declared (CLIENT-7)."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """An error's `effect` agrees with what the actor actually did (ACTOR-75)."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections import Counter

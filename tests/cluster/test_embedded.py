@@ -1,7 +1,5 @@
 """`casty.embedded`: startup, identity, shutdown and refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`system.events()` reports changes of peers, members, leader and readiness."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fast failover on full nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

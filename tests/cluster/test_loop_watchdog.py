@@ -1,7 +1,5 @@
 """A node logs the code that blocks its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

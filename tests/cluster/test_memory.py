@@ -1,7 +1,5 @@
 """A process that starts many nodes, as a test suite does, must not keep the stopped ones."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from dataclasses import dataclass

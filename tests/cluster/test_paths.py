@@ -1,7 +1,5 @@
 """Paths keep their meaning when the working directory changes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`ref(name, Class)` works alike on a node and on a client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

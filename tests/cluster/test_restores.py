@@ -1,7 +1,5 @@
 """Clients, sessions and fencing tokens after their cluster is replaced by another."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The members of a cluster are shut down and started again, one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from random import Random

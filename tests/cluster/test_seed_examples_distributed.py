@@ -3,8 +3,6 @@
 Only addresses, paths and sleeps are replaced, and undefined names get stand-ins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

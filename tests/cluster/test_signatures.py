@@ -1,7 +1,5 @@
 """The typed options match the constructors, and a misspelled option or a timeout raises a useful error."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that values which are slow to decode are refused wherever a client can send one (CLIENT-6)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A node that shuts down keeps its sends until an actor that is moving can take them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

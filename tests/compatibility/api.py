@@ -16,8 +16,6 @@ Raise the version before you make a major release's changes. One list item must 
 along with its class if it is a member, and the parameter if only that changed. The module may be left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import dis
@@ -27,7 +25,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from inspect import Parameter
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack, get_args, get_origin
 
 import griffe
 
@@ -50,7 +48,7 @@ MODULE = "# module "
 FIRST_STABLE: Minor = (1, 0)
 PROVISIONAL_MODULES = ("casty.workflow",)
 UNSTABLE_OPTIONS = {"scrub_rate"}
-NODE_OPTIONS = {options.__name__: options for options in (SystemOptions, EmbeddedOptions, DistributedOptions)}
+NODE_OPTIONS = (SystemOptions, EmbeddedOptions, DistributedOptions)
 SPECIAL_METHODS = re.compile(
     r"__(init|call|await|a?enter|a?exit|a?iter|a?next|reversed|len|contains|(get|set|del)item)__"
 )
@@ -143,27 +141,26 @@ def _parameters(function: Any) -> Iterator[Parameter]:
     for parameter in inspect.signature(function).parameters.values():
         if parameter.name.startswith("_"):
             continue
-        unpacked = re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation))
-        if unpacked is None:
+        if get_origin(parameter.annotation) is not Unpack:
             yield parameter.replace(annotation=Parameter.empty, default=_default(parameter.default))
             continue
-        options, defaults = _options(function, unpacked[1])
+        [options] = get_args(parameter.annotation)
+        defaults = _defaults_of(options)
         for key in sorted(options.__required_keys__):
             yield Parameter(key, Parameter.KEYWORD_ONLY)
         for key in sorted(options.__optional_keys__):
             yield Parameter(key, Parameter.KEYWORD_ONLY, default=_default(defaults[key]))
 
 
-def _options(function: Any, name: str) -> tuple[Any, dict[str, object]]:
-    """Return the `TypedDict` that a function unpacks, and the defaults of the constructor that receives it."""
-    if name not in NODE_OPTIONS:
-        return inspect.unwrap(function).__globals__[name], client_option_defaults()
-    defaults = {
+def _defaults_of(options: type) -> dict[str, object]:
+    """Return the defaults of the constructor that receives the keys of a `TypedDict`."""
+    if options not in NODE_OPTIONS:
+        return client_option_defaults()
+    return {
         parameter.name: parameter.default
         for cls in (casty.ActorSystem, casty.DistributedActorSystem)
         for parameter in inspect.signature(cls).parameters.values()
     }
-    return NODE_OPTIONS[name], defaults
 
 
 def _default(value: object) -> object:

@@ -4,8 +4,6 @@ The saved data (the fixtures) refers to this module, its classes, their fields a
 not rename them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from typing import Any

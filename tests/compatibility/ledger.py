@@ -3,8 +3,6 @@
 The fixtures refer to this module, its classes and their fields by name, so do not rename them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta

@@ -18,8 +18,6 @@ results.zip, baseline.toml      0.1         a run of the conformance suite, and 
 `workflows` has the stored workflow instances, and `conversion` has file formats 1 to 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The fixtures refer to this module, its classes and their fields by name, so do not rename them.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import redirect_stdout

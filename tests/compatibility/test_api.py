@@ -1,7 +1,5 @@
 """The public API follows the compatibility policy, and the check finds each kind of breaking change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +20,7 @@ class _Options(TypedDict, total=False):
     cluster: str
     name: str
 
-def connect(seeds, **options: "Unpack[_Options]"): ...
+def connect(seeds, **options: Unpack[_Options]): ...
 
 class _Mixin:
     def close(self): ...

@@ -1,7 +1,5 @@
 """Tests that backup archives of each format can be listed, verified, exported and restored."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import sqlite3

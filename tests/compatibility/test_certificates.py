@@ -1,7 +1,5 @@
 """Old certificates keep their access limits, revocations hold, and an old CA still issues certificates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from zipfile import ZipFile
 

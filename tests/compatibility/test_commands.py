@@ -3,8 +3,6 @@
 Each test runs on the fixtures of file format 8, and on the same data as this checkout writes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The files in which each release recorded crashes, and the clusters that it had met, keep their meaning."""
 
-from __future__ import annotations
-
 import asyncio
 from zipfile import ZipFile
 

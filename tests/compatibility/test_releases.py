@@ -1,7 +1,5 @@
 """Every kind of record in the backup and the data directory of each format still works."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """The conformance suite reads the results, kept cases, traces and baselines of its first version."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Records that Casty 0.3 stored differently work with the features that were added since."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Applications store Casty's public records under `module:Class`, so those names must not change."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

@@ -3,8 +3,6 @@
 The fixtures name this module and its classes, so do not move or rename them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncGenerator

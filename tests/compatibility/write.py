@@ -5,8 +5,6 @@ new kind of record, write one here and check it in `test_releases.py`, `test_arc
 `test_commands.py`, `test_certificates.py` or `test_markers.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

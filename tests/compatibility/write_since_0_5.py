@@ -1,7 +1,5 @@
 """Functions with which `write.py` saves sample data for the features of 0.5, for later releases to read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Functions with which `write.py` saves sample data for the features of 0.6, for later releases to read."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Functions with which `write.py` saves the kinds of record that 1.1 added, for later releases to read."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import make_dataclass

@@ -1,7 +1,5 @@
 """Functions with which `write.py` saves the kinds of record that 2.0 added, for later releases to read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

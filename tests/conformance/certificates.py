@@ -4,8 +4,6 @@ Run this only to change the certificates, because every run produces new keys an
 keys of the authorities are not kept.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from cryptography.hazmat.primitives.asymmetric import ec

@@ -1,7 +1,5 @@
 """Builds the results of imaginary runs of the suite, and their reports."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The golden vectors, and helpers that compare decoded values strictly by type and content."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -8,8 +8,6 @@ The exit status is 1 if the run fails, or if it misses code that `javascript_cov
 V8 counts blocks, so it does not notice an `if` without an `else` whose condition is always true.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers that run the conformance suite against small nodes and check for leaked resources."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A parser for the HTML reports that the suite writes."""
 
-from __future__ import annotations
-
 from html.parser import HTMLParser
 
 

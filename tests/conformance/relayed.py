@@ -1,7 +1,5 @@
 """Fixtures for testing the suite's proxy: a client and a server on plain sockets, with the proxy in between."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

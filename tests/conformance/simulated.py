@@ -1,7 +1,5 @@
 """Converts runs of the simulator in `tests/simulation/core` into traces like those that the proxy records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -3,8 +3,6 @@
 `test_tutorial.py` makes the tutorial's node call one of these functions. They need not survive a torn write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

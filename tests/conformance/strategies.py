@@ -1,7 +1,5 @@
 """Hypothesis strategies and settings for generating messages and user values."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

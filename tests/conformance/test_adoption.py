@@ -1,7 +1,5 @@
 """The ways to begin with the suite: `conformance new`, `--version`, the GitHub Action and the image."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

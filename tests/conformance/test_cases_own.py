@@ -4,8 +4,6 @@ The sample is the first scripted core case of each chapter (the letter of its id
 has no tag and has the default timeout. `conformance run` runs all cases.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The suite's certificates have the properties that its cases assume, under strict verification."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A design that the Raft paper allows fails as one deviation, and is never called unsafe."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

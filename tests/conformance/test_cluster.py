@@ -1,7 +1,5 @@
 """The live-cluster harness draws exactly the conclusions that traces and histories support."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

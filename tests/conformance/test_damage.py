@@ -1,7 +1,5 @@
 """The disk-damage cases only corrupt files in ways that a real crash could."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the suite tells failures of Casty's stricter rules from failures of Raft's safety properties."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

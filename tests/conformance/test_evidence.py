@@ -1,7 +1,5 @@
 """A case passes only if what it tests has happened. No report of a run without that evidence is green."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

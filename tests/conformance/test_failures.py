@@ -1,7 +1,5 @@
 """Tests of failure reports: the last messages, the first difference, and the output of a crashed node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The suite gives the right verdict and exit status for nodes with one bug each, and cleans up."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

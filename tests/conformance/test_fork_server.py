@@ -1,7 +1,5 @@
 """A forked node is like a new process, and only the first process of a scripted case is forked."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The conformance command line: settings, case selection, verdicts and exit statuses."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """`conformance run --gate safety`, under which the safety properties decide the exit status."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

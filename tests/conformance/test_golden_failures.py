@@ -4,8 +4,6 @@ After an intended change, regenerate the golden files with `python -m tests.conf
 The reports for fake nodes are compared in `test_fake_nodes.py`, which runs those nodes anyway.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests of the linearizability checker: it accepts every history of a correct dictionary and no other."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Tests of the history client: it reports an outcome only if it is certain."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

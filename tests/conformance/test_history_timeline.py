@@ -1,7 +1,5 @@
 """Tests of history timelines: they show all operations, the faults, and the wrong answer."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

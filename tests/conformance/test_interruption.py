@@ -1,7 +1,5 @@
 """An interrupted case finishes its cleanup before the event loop closes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the trace invariants W6 and W10, with handwritten traces that violate them or nearly do."""
 
-from __future__ import annotations
-
 from tests.conformance.script import Script
 from tests.conformance.traces import breaks, breaks_nothing, five, formed
 

@@ -1,7 +1,5 @@
 """Tests of the invariants W11 and W12, of incomplete traces, and of the checker's memory."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the trace invariants W1, W2 and W3, with handwritten traces that violate them or nearly do."""
 
-from __future__ import annotations
-
 from tests.conformance.script import Script
 from tests.conformance.traces import Position, Start, breaks, breaks_nothing, expect, five, formed, table
 

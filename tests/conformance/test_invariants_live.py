@@ -1,7 +1,5 @@
 """Tests that live nodes under faults and load break no invariant and give a linearizable history."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the trace invariants W4, W5 and W7, with handwritten traces that violate them or nearly do."""
 
-from __future__ import annotations
-
 import msgpack
 
 from tests.conformance.script import CLUSTER_ID, Script

@@ -1,7 +1,5 @@
 """Tests that simulated clusters with losses, restarts and lost disks break no invariant."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the JavaScript node: its own vector and simulation tests, and a few conformance cases."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

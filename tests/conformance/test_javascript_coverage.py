@@ -1,7 +1,5 @@
 """Tests of the tool that measures which of the JavaScript node's code the level raft executes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A case that fails after the suite stalled is rerun, unless the failure is a safety violation."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import time

@@ -1,7 +1,5 @@
 """The level raft executes all of the JavaScript node's Raft code."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.commands import run_command

@@ -1,7 +1,5 @@
 """Checks the example on the page "Test your Raft library", from which people write their adapters."""
 
-from __future__ import annotations
-
 import json
 import re
 

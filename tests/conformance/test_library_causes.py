@@ -3,8 +3,6 @@
 They also show that it accepts correct variants of Raft.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import nullcontext
 from itertools import combinations, product

@@ -5,8 +5,6 @@ in `conformance/LIBRARIES.md`. If random trials rarely show the accusation, also
 tests/runs/test_suite.py runs many more trials.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests what the report of a liveness failure says about a stuck cluster (LIBRARY-7)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from conformance.library.diagnosis import describe_recovery, describe_state

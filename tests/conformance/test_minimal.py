@@ -1,7 +1,5 @@
 """Tests of the minimal example node: a few conformance cases, and its imports."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

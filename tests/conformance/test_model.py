@@ -1,7 +1,5 @@
 """Model-based testing: the pure logic, the shrinker and replaying failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Tests of which messages a scripted peer handles itself, and which it leaves to its case."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """A simulated power cut keeps everything that was synced, and possibly some later writes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An endpoint loses nothing that had arrived when its socket fails."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The exact effect of the proxy's injected faults on frames."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

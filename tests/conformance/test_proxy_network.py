@@ -1,7 +1,5 @@
 """How the fault-injecting proxy disrupts connections and identifies their owners."""
 
-from __future__ import annotations
-
 import pytest
 
 from conformance.harness.proxy.faults import Drop, Fault, Hold

@@ -1,7 +1,5 @@
 """Fault plans: how frames are altered and with what probability, tested without sockets."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

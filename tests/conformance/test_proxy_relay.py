@@ -1,7 +1,5 @@
 """Without injected faults, a relay forwards every byte and every close unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The README's command for the suite, and the hint for those who try pytest instead."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Every MUST rule has a conformance case or a stated reason why it has none, and the table is up to date."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Failure reports point out a leader that sends the same snapshot in a loop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from conformance.trace.record import Fate, Record

@@ -4,8 +4,6 @@ It refuses launchers such as `go run`, which run the node as a child process. It
 start, and reports only those child processes that outlive a graceful exit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tests of the safety properties in the summary, and of how failures during setup are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that the conformance suite ignores the user's own project, and can trace nodes or says why not."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`input_timeout`: input that has arrived counts, however late the suite looks at it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of the packet captures made from traces, which are parsed here and by tshark if it is installed."""
 
-from __future__ import annotations
-
 import struct
 import subprocess
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Trace files preserve every record, and corruption is reported with its location."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Every case reaches a verdict in bounded time and space, and blames the right rule."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The suite reads batches and snapshots as the golden vectors say."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Human-readable frame formats: one-line summaries, trees and annotated bytes."""
 
-from __future__ import annotations
-
 from time import process_time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Frames are parsed however the stream is split (FRAME-2), and rejected by header alone (FRAME-4)."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import pairwise
 

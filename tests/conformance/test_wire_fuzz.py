@@ -1,7 +1,5 @@
 """Whatever arrives, the codec answers with a message or a `PayloadError`, in little stack and memory."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tracemalloc

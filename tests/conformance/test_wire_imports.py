@@ -1,7 +1,5 @@
 """The conformance suite never imports the library, and its lower layers never import pytest."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

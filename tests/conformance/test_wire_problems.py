@@ -1,7 +1,5 @@
 """Decoding errors report the field path, the bytes, and the expected and actual values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

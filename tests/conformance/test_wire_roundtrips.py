@@ -1,7 +1,5 @@
 """Values round-trip with their types (VALUE-1) and use the shortest encoding (PAYLOAD-7)."""
 
-from __future__ import annotations
-
 import datetime
 import zoneinfo
 from decimal import Decimal

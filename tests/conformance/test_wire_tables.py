@@ -1,7 +1,5 @@
 """The suite's codec shows tables and shared objects, and a hostile table costs it little work."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The suite's codec and the library's independent codec both agree with every golden vector."""
 
-from __future__ import annotations
-
 import pytest
 
 from conformance._protocol import ASK_HANDLED, ERROR_CLOSES

@@ -1,7 +1,5 @@
 """Helpers for tests with handwritten traces that violate an invariant, or nearly do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import pytest

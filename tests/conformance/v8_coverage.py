@@ -3,8 +3,6 @@
 A set of characters is an integer, in which bit n stands for the character at offset n of a file.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from pathlib import Path

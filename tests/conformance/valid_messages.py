@@ -1,7 +1,5 @@
 """Valid messages in which a test can change single fields."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION

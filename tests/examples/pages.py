@@ -1,7 +1,5 @@
 """Helpers that read the page of the examples, and the docstrings of their programs."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

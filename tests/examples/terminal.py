@@ -1,7 +1,5 @@
 """Run an example as a reader would: in a fresh directory, with the files and command on its page."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

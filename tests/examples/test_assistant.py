@@ -1,7 +1,5 @@
 """The assistant example: its actor and handlers in virtual time, and the whole service in a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The assistant example's fake services throttle and resume like the real ones."""
 
-from __future__ import annotations
-
 import json
 
 import aiohttp

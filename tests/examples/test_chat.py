@@ -1,7 +1,5 @@
 """The chat example, in one process and in two."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

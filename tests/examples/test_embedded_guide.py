@@ -1,7 +1,5 @@
 """Tests that follow the guide to embedded mode with real processes, using the page's code and commands."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The key-value store example: its replies, its replay test, and a leader crash in real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import re

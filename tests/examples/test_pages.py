@@ -1,7 +1,5 @@
 """The page of the examples links to their source files."""
 
-from __future__ import annotations
-
 from tests.examples.pages import EXAMPLES, SECTIONS, files_of
 
 

@@ -1,7 +1,5 @@
 """Tests that run the README's program, and others that a new user writes first, as scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -3,8 +3,6 @@
 One test uses two real browsers, and the others run in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """The ticket service with a leader that is killed: in a browser, and in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Flask application keeps serving while the leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Not covered here are the Flask example, which has no ASGI lifespan, the applicat
 `tests/project/test_services_page.py`), and `rooms_web.py` (see `test_rooms.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import re

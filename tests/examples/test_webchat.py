@@ -1,7 +1,5 @@
 """The `webchat` example on three processes, while one of them stops or is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

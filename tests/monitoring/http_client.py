@@ -1,7 +1,5 @@
 """An HTTP client for a node's monitoring port, and an actor whose mailbox fills up."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks which of a node's HTTP pages reveal an actor's key."""
 
-from __future__ import annotations
-
 from casty import DistributedActorSystem
 from casty.node.address import Address
 from tests.monitoring.http_client import get

@@ -1,7 +1,5 @@
 """Reads a node's metrics as Prometheus does."""
 
-from __future__ import annotations
-
 from casty.metrics import Collector
 
 

@@ -1,7 +1,5 @@
 """The commands that alerts suggest work when they are pasted into a shell."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

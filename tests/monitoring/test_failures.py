@@ -1,7 +1,5 @@
 """[ACTOR-93]: each failure of a replicated actor is counted once and has one span, whatever its cause."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """`system.health()`, which reports only on its own node, tested on simulated clusters."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

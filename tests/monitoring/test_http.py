@@ -1,7 +1,5 @@
 """A node's HTTP port, its web page in a browser, and its notifications to systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

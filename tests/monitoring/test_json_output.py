@@ -1,7 +1,5 @@
 """The JSON of the commands has the keys that the manual promises."""
 
-from __future__ import annotations
-
 import re
 from importlib import resources
 

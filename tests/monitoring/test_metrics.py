@@ -1,7 +1,5 @@
 """The metrics agree with what the actors and the cluster have done."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

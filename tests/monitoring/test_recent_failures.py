@@ -4,8 +4,6 @@ Failures may contain application data, so they are recorded and shown only with 
 sent only to members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

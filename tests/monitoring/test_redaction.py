@@ -3,8 +3,6 @@
 They also show that no other site can put the dashboard in a frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The web page holds still while it refreshes, and marks data that may be out of date. In Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

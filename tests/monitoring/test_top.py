@@ -1,7 +1,5 @@
 """REPLICA-12: `casty actors top` names the busiest and the largest replicated actors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -1,7 +1,5 @@
 """MONITOR-1: any member's web page shows the traffic of the whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

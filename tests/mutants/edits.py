@@ -1,7 +1,5 @@
 """Apply mutations located by function name and syntax, so they survive moves and reformatting."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Sequence

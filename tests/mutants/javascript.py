@@ -1,7 +1,5 @@
 """Write a copy of the JavaScript node with one of the bugs in `javascript.toml`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Final

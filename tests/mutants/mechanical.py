@@ -12,8 +12,6 @@ The exit status is 1 if a survivor has stages left to run, or is not labelled ha
 The labels are model-labelled.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -12,8 +12,6 @@ listed.
 The exit status is 0 if every entry applies, and 1 otherwise.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping

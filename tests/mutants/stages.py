@@ -1,7 +1,5 @@
 """Run the level raft against one mechanical mutant, cheapest case first, until a case fails."""
 
-from __future__ import annotations
-
 import gc
 import tempfile
 from pathlib import Path

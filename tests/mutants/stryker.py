@@ -1,7 +1,5 @@
 """Generate mutants of the JavaScript node's Raft, log and snapshot code with Stryker."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -6,8 +6,6 @@ it must instead make a safety property FAIL. If a case gives another result, its
 library are kept in a temporary directory.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

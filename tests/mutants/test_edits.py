@@ -1,7 +1,5 @@
 """A mutant entry finds its code after a move, or fails with an error that names the entry."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from typing import Literal

@@ -1,7 +1,5 @@
 """Checks that the labels of the surviving mechanical mutants still fit the JavaScript node."""
 
-from __future__ import annotations
-
 from tests.conformance.v8_coverage import SOURCES
 from tests.mutants.mechanical import load_labels
 

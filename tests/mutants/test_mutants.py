@@ -1,7 +1,5 @@
 """Every mutant is killed by the check that its table is named after. `-k apps:` selects a table."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the tables have a mutant for every testable rule and for every conformance case."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance._rules import RULES

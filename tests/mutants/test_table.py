@@ -1,7 +1,5 @@
 """Tests of the tables' bookkeeping."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Write the node of the tutorial "Build a Raft node", or a mutant of it, into a directory."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Accessors for the networking internals of a node, for tests that cannot use public names."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty import DistributedActorSystem

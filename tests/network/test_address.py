@@ -1,7 +1,5 @@
 """Addresses, node ids and frame limits: parsing and default values."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty import DistributedActorSystem

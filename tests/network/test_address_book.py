@@ -1,7 +1,5 @@
 """`AddressBook`: which nodes it remembers, and when it dials them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

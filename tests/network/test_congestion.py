@@ -1,7 +1,5 @@
 """Backpressure: what is queued, what is dropped and when a slow connection is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

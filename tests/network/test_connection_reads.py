@@ -1,7 +1,5 @@
 """`Connection`, when several frames arrive together: one buffer, and one write for all answers."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty.network.connection import BATCH_MAX, FRAMES_MAX, HELLO_BYTES_MAX, READ_BYTES, Connection

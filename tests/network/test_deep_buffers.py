@@ -1,7 +1,5 @@
 """The keepalive on slow links whose buffers accept a whole frame at once, as a local proxy does."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from random import Random

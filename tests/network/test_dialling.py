@@ -1,7 +1,5 @@
 """`Dialer`: hosts with several addresses, some of which fail in different ways."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

@@ -1,7 +1,5 @@
 """Peer lists: which nodes are dialed, which are ignored, and their limits."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """`check_hello`: which hellos a node refuses, and why."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.network.handshake import check_hello

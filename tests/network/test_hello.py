@@ -1,7 +1,5 @@
 """The handshake between nodes: which peers are accepted or refused, and why."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Peers that send invalid data: the node refuses it, and continues to serve others (spec ERROR-3)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Two processes with one node id: which of them keeps its connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Who gets into a cluster: unknown hosts, clusters that the seeds do not lead to, and second formations."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -5,8 +5,6 @@ Other modules test the remaining limits: `pending_hellos_max` in `test_hello`, `
 `test_restarts`. The conformance cases D-34, D-35, D-42 and D-43 test the hello and ping limits.
 """
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """`Listener`: how it accepts connections, and its errors when it cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The mesh: every node connects to every other, also after failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Pairs of nodes in which only one can dial the other, for example because of a firewall."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The options of `DistributedActorSystem`: which values are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Any

@@ -1,7 +1,5 @@
 """`random_seed`: which random numbers repeat, and which never do."""
 
-from __future__ import annotations
-
 import signal
 from random import Random
 

@@ -1,7 +1,5 @@
 """`Refusals`: the error that `wait_ready` raises when a node's seeds refuse it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

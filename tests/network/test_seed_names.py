@@ -1,7 +1,5 @@
 """One DNS name as the seed for several nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

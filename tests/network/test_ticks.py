@@ -1,7 +1,5 @@
 """An exception in periodic work fails the node or client loudly."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """TLS with another CA: intermediates, revocation lists, renewals that must be refused, and expiry dates."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import replace
 from os import PathLike

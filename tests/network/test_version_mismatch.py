@@ -1,7 +1,5 @@
 """A node refuses a peer whose log format or request format is incompatible with its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgpack

@@ -1,7 +1,5 @@
 """Stand-ins for DNS and for a host that never answers."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

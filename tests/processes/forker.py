@@ -4,8 +4,6 @@ The arguments are a key of `FORK_METHODS`, a port and a data directory. The prog
 `READY {"listen": …}` and then `CHILD pid`. The child sleeps until it is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

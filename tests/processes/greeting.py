@@ -3,8 +3,6 @@
 The second process asks an actor in the first, and prints what it observed as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

@@ -3,8 +3,6 @@
 The first two arguments are the `Disk` method that hangs, and the number of its calls that succeed first.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from threading import Event

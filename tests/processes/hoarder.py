@@ -4,8 +4,6 @@ The input line `hoard` opens every free descriptor, and prints `HOARDED` and the
 closes them, and prints `LET GO`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Starts node processes for tests, and reads their output, log and exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The first argument is `block` to run the node with `async with`, or `serve` to r
 is the data directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

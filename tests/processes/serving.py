@@ -1,7 +1,5 @@
 """Programs that run `serve()` and send themselves SIGTERM. The arguments name a program and an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

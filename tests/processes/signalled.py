@@ -1,7 +1,5 @@
 """Run `casty` and send it a signal at the point specified by the first three arguments."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

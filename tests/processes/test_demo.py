@@ -1,7 +1,5 @@
 """The demo command from the README."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

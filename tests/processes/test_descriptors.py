@@ -1,7 +1,5 @@
 """Raft keeps running on a node that has few or no file descriptors left."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

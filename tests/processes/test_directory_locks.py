@@ -1,7 +1,5 @@
 """Only one process at a time can lock a data directory."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a disk fails or hangs, the process exits promptly, logs one line and keeps its guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

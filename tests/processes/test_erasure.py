@@ -1,7 +1,5 @@
 """`casty erase` with real nodes and real files."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import AsyncExitStack, suppress

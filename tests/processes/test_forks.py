@@ -1,7 +1,5 @@
 """A node's forked children outlive it without holding any of its sockets or locks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Three real nodes on small file systems, which the log and another program fill."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import count, cycle

@@ -3,8 +3,6 @@
 `python tools/stress transfers` runs the same checks with random faults, for as long as you like.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A member restarted from a stale data directory is refused, and no data is lost (HELLO-11)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

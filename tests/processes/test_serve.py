@@ -1,7 +1,5 @@
 """`serve()` turns SIGTERM into a graceful shutdown, and nothing else in the library handles that signal."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

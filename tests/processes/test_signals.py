@@ -1,7 +1,5 @@
 """SIGTERM and SIGINT stop a node at any point, even when sent repeatedly (spec LAUNCH-4)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A singleton runs in one process at a time, even when processes are suspended or killed."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program's classes have the same wire names in a process started by `multiprocessing`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

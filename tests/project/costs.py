@@ -4,8 +4,6 @@ Each operation runs in virtual time, so the speed and load of the machine do not
 are in `tests/project/costs.toml`. Regenerate it with `./tools/dev run python -m tests.project.costs`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The text of the README and the manual's pages, and the code blocks in them."""
 
-from __future__ import annotations
-
 import re
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Every rule of guarantees.md has a test that cites it, and every cited rule exists."""
 
-from __future__ import annotations
-
 import ast
 import re
 

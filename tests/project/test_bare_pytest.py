@@ -1,7 +1,5 @@
 """What pytest does in a checkout when it is started without `tools/dev`."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """The code in `casty/docs/guides/clients.md` runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Operation counts on the hot paths are checked against `tests/project/costs.toml`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.project.costs import FILE, RENEW, allowed, differences, measure, text_of

@@ -1,7 +1,5 @@
 """The files in `casty/docs/deploy` match the code. `tools/dev deploy-check` runs them with real tools."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

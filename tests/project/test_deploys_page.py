@@ -1,7 +1,5 @@
 """Each row on replicated actors in `upgrade.md` is deployed to the shop and rolled back, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections.abc import AsyncIterator

@@ -1,13 +1,12 @@
 """The docstrings of the public API describe every parameter, and their examples run as doctests."""
 
-from __future__ import annotations
-
 import doctest
 import inspect
 import re
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import Unpack, get_origin, get_type_hints
 
 import pytest
 
@@ -35,6 +34,12 @@ def test_principal_names_have_an_example() -> None:
     assert {f"casty.{name}" for name in local | durable} - set(WITH_EXAMPLE) == set()
 
 
+def test_every_annotation_can_be_evaluated() -> None:
+    """`inspect.signature` evaluates them, so a name imported under `TYPE_CHECKING` would break its callers."""
+    hints = {name: get_type_hints(value) for name, value in DOCUMENTED.items() if inspect.isfunction(value)}
+    assert hints["casty.ActorSystem.topic"]["name"] is str
+
+
 def test_every_parameter_is_described() -> None:
     """Ruff checks an Args section only if there is one."""
     missing: list[str] = []
@@ -44,7 +49,7 @@ def test_every_parameter_is_described() -> None:
         described = re.findall(r"(?m)^    \**(\w+):", inspect.getdoc(function) or "")
         for parameter, details in inspect.signature(function).parameters.items():
             # The keys of an unpacked TypedDict are described one by one instead.
-            is_unpacked = str(details.annotation).startswith("Unpack[")
+            is_unpacked = get_origin(details.annotation) is Unpack
             if parameter != "self" and parameter not in described and not is_unpacked:
                 missing.append(f"{name}({parameter})")
     assert not missing, ", ".join(missing)

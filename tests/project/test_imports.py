@@ -1,7 +1,5 @@
 """A program loads only the parts of Casty that it uses, and a started node imports no more of them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Casty is installed by path, because its name on PyPI belongs to an unrelated project."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

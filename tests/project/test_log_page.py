@@ -1,7 +1,5 @@
 """The log guide's lock service, run as a reader would run it, and the guarantees that it relies on."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

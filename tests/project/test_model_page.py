@@ -1,7 +1,5 @@
 """The code of the guide "Model your data" does what the guide says."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """The page "Effects on your process" lists every thread and every module that is exempt from ruff's bans."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support import DOCS

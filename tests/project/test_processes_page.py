@@ -1,7 +1,5 @@
 """The methods in "Processes of several steps" do what the guide to workflows says."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import permutations
 from types import SimpleNamespace

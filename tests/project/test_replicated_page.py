@@ -1,7 +1,5 @@
 """The code of the guides about replicated actors does what they say, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Coroutine

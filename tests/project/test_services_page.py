@@ -1,7 +1,5 @@
 """The code of the guides about services runs, with the real web frameworks, and does what they say."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

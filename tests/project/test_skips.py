@@ -1,7 +1,5 @@
 """No test is left out silently: with `--no-unexpected-skips`, a test that does not run fails."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

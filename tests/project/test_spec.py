@@ -1,7 +1,5 @@
 """The specification is consistent: generated files are up to date, and golden vectors match the tables."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The code in `casty/docs/guides/topics.md` runs, and topics behave as that page says."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The types that users rely on: what checkers must accept, infer and reject."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Time advances only when a test says so. The harness delivers all messages, then 
 until every server is idle. `transcript` records one line for each event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from casty.raft.configuration import decode_configuration

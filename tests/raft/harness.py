@@ -8,8 +8,6 @@ Writes are durable immediately, unless `slow` is set, in which case they wait fo
 through `tick`, `wait`, `jump` and `later`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from random import Random

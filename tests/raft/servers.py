@@ -1,7 +1,5 @@
 """Factories for servers in the states that tests start from: fresh, locked, member, candidate and leader."""
 
-from __future__ import annotations
-
 from casty.raft.events import Role
 from casty.raft.messages import Message, PreVoteRequest, Request, VoteRequest
 from casty.raft.options import Options

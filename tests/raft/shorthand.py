@@ -4,8 +4,6 @@ A log position is an (index, term) pair, so ``last=(3, 2)`` is entry 3 of term 2
 member list. Every other entry is a command whose data is its own position.
 """
 
-from __future__ import annotations
-
 from casty.raft.configuration import encode_configuration
 from casty.raft.messages import (
     AppendEntriesRequest,

@@ -1,7 +1,5 @@
 """How a leader handles answers: valid ones, late ones, and those of other servers."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Role

@@ -1,7 +1,5 @@
 """Barriers wait until a server has every entry committed before the call (paper §8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import BarrierLifted, BarrierSet, SnapshotTaken

@@ -1,7 +1,5 @@
 """How a leader changes the members, step by step, and what makes it refuse or undo a change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

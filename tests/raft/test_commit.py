@@ -1,7 +1,5 @@
 """When entries commit, and what their proposers are told (paper §5.3, §5.4, §8)."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """How a server compacts its log, and how a leader sends snapshots (paper §7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

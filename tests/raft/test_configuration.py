@@ -1,7 +1,5 @@
 """The codec of `members` entries: it accepts a cluster id with four valid member lists, and nothing else."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """How the core tracks which changes still need writing, and which writes are durable."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests, and acknowledgments of durable entries, need not wait for a pending write (APPEND-8)."""
 
-from __future__ import annotations
-
 from casty.raft.events import Role
 from casty.raft.types import Term
 from tests.raft.servers import acknowledge, leader, member, pre_votes

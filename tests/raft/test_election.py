@@ -1,7 +1,5 @@
 """Elections: terms, votes and who may lead (paper §5.1, §5.2, §5.4.1)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.election import TERM_MAX

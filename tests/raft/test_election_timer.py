@@ -1,7 +1,5 @@
 """The election timer: when it runs, what restarts it, how long it is (paper §5.2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Role, Ticked

@@ -1,7 +1,5 @@
 """How the first log entry or a snapshot gives a server its cluster's id and founding members."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.configuration import decode_configuration

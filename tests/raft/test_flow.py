@@ -1,7 +1,5 @@
 """Flow control: a leader's limits on in-flight entries and pending proposals (spec LEADER-8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.log import ENTRY_OVERHEAD

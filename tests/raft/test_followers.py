@@ -1,7 +1,5 @@
 """Which servers a leader sends its log to, while members join, leave and lose their disks."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.types import ServerId

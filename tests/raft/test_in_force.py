@@ -1,7 +1,5 @@
 """Which configuration is in force: after new entries, removed ones, snapshots and restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.configuration import configurations_in

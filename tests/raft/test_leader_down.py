@@ -1,7 +1,5 @@
 """Fast failover in the core: what a follower does when its leader is reported down."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import LeaderDown, Role

@@ -1,7 +1,5 @@
 """The log, compared with a simple model: a dictionary from index to term."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from random import Random

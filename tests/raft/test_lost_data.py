@@ -1,7 +1,5 @@
 """Followers that lose acknowledged entries, through a stale data directory or a faulty disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Connected, LostData

@@ -1,7 +1,5 @@
 """Scenarios with several servers whose members change: growth, lost disks, failing leaders, late servers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Formation: how servers agree on the list that forms a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Evicting log entries from memory, and reading them back for replication and for the application."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Committed, EntriesLoaded, LoadEntries, Stored

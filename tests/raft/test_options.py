@@ -1,7 +1,5 @@
 """The settings of the core, and the values that it refuses."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.options import Options

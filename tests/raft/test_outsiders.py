@@ -1,7 +1,5 @@
 """Servers outside the configuration: which of their messages are handled, and how they join."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import pytest

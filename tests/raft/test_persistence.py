@@ -1,7 +1,5 @@
 """State must be durable before the messages that depend on it are sent (paper, Figure 2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.messages import Message, PreVoteRequest, VoteRequest

@@ -1,7 +1,5 @@
 """Pre-votes (thesis §9.6, §4.2.3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

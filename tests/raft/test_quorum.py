@@ -1,7 +1,5 @@
 """Quorums, compared with a second implementation that only counts."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

@@ -1,7 +1,5 @@
 """How a follower handles AppendEntries (paper §5.3; Figure 2, AppendEntries RPC)."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

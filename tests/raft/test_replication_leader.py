@@ -1,7 +1,5 @@
 """What a leader sends, and when it steps down (paper §5.2, §5.3; thesis §6.2, §10.2.1)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

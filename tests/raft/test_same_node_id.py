@@ -1,7 +1,5 @@
 """Which server takes precedence when two claim the same node id (spec HELLO-12)."""
 
-from __future__ import annotations
-
 from casty.raft.configuration import encode_configuration
 from casty.raft.node import Raft
 from casty.raft.types import ServerId

@@ -1,7 +1,5 @@
 """Scenarios with several servers: the paper's Figures 7 and 8, formation, partitions, crashes, lost disks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Slow links: out-of-band heartbeats, large snapshot chunks, and pre-vote rounds that overlap."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import ReadIndex, ReadRequested, Role, Route

@@ -1,7 +1,5 @@
 """How a follower handles InstallSnapshot (paper §7; Figure 13)."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """Leadership transfer, on both the leader and the target."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Role

@@ -1,7 +1,5 @@
 """Elections, commits and check-quorum while the members change: whose answers count, and who may campaign."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.events import Role

@@ -1,7 +1,5 @@
 """A test bench that feeds log entries to an `Applier` without a cluster, and records what it does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

@@ -1,7 +1,5 @@
 """A small state machine that hands out numbers, and a simulated cluster of it, for the tests of `execute`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A test application that keeps state both in an apply callback and in a replicated actor."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

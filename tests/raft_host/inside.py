@@ -1,7 +1,5 @@
 """The internals of `casty.raft_host`, for tests that cannot use public names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

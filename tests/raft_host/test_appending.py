@@ -1,7 +1,5 @@
 """`append_command`: its results and errors, and what the callbacks get."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """A node's not-ready reasons match the actual state of its cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Overload: more commands than the state machine can apply, and when snapshots are due."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

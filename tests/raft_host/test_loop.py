@@ -1,7 +1,5 @@
 """`RaftLoop`, with a fake core that records its input."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

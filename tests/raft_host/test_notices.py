@@ -1,7 +1,5 @@
 """The log lines for what the Raft core reports."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """`wait_ready`: it returns when a leader is known and earlier commits are applied here."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

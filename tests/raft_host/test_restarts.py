@@ -1,7 +1,5 @@
 """Restarts: a node keeps its log, its snapshot and its membership."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The time and the version of a command, which let a rule change in one rolling deploy (EXECUTE-8)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The internals of `casty.remote`, for tests that cannot use public names."""
 
-from __future__ import annotations
-
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.remote.messaging import RemoteMessaging

@@ -1,7 +1,5 @@
 """Every remote ask completes exactly once, with a reply or an error."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Deadlines of remote asks, and asks that arrive together."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 It is "yes", "no" or "maybe", and may be "no" only if the message certainly had no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A mailbox with the policy "wait" queues what other nodes send, and their connections wait for room."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Failures of remote actors: the asker gets an error with the actor, its node and the reason."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

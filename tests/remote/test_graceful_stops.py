@@ -1,7 +1,5 @@
 """A graceful stop of either end loses no message to an ordinary actor."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Lookups: which actor is found, which nodes are asked, and how long it takes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer that has not announced tables gets the plain form of every value (spec VALUE-15)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Nodes that have stopped reading each other break a deadlock, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

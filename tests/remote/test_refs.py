@@ -1,7 +1,5 @@
 """Refs to actors on other nodes, including refs that were passed in messages."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, cast

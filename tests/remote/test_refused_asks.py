@@ -1,7 +1,5 @@
 """Asks with an invalid payload are answered if their id can be read (MSG-3, PAYLOAD-6)."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

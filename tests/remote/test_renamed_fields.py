@@ -1,7 +1,5 @@
 """A message is refused if its receiver would lose the value of a renamed or unknown field."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A reply follows the messages that its actor has sent to the caller's node, and waits for no others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

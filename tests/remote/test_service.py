@@ -3,8 +3,6 @@
 They cover its limit on pending watches, and the requests that it refuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Context variables and the interceptor between nodes (spec MSG-13)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, nullcontext

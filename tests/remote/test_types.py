@@ -1,7 +1,5 @@
 """Values between nodes: their types on arrival, and which types a node accepts."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import math

@@ -1,7 +1,5 @@
 """Fixtures: a three-member cluster hosting the actor type `it` in virtual time, and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

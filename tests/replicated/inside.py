@@ -1,7 +1,5 @@
 """Access to internals for tests: sending raw requests, reading the store and one-way partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A replicated actor that runs functions supplied by a test, and a virtual-time cluster that hosts it."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The drills of `tools/stress` pass on real processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.commands import run_command

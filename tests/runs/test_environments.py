@@ -1,7 +1,5 @@
 """Tests that need another system, other versions of packages, or a program from conda-forge."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

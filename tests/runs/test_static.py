@@ -1,7 +1,5 @@
 """The linters, the type checkers and the builds accept the checkout."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -1,7 +1,5 @@
 """The conformance suite accepts our nodes, and finds the known bugs of other implementations."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Fixtures for the local actor tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.system import ActorSystem

@@ -1,7 +1,5 @@
 """Asks: each one ends with a reply or an error (guarantees.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.errors import (

@@ -1,7 +1,5 @@
 """Actors whose task is canceled from outside, which must still stop cleanly (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Children: the order of stops, and `on_child_stopped` (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Actor classes as users write them: each works, or the error says what to change (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import types

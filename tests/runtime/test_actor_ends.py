@@ -1,7 +1,5 @@
 """The log line for each actor that stops: it gives the reason (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Exceptions of every kind in actor code. Asks must still finish, and the system must stop (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The effects of a failed actor on itself and on those who wait for it (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

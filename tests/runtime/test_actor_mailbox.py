@@ -1,7 +1,5 @@
 """Bounded mailboxes make senders wait, in order (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

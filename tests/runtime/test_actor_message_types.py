@@ -1,7 +1,5 @@
 """The message types of an actor class, as far as they are known at run time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass

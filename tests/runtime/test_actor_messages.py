@@ -1,7 +1,5 @@
 """Messages are handled one at a time, in order, and copied only on request (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

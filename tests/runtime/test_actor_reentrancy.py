@@ -1,7 +1,5 @@
 """Actors that ask themselves, or each other in a cycle (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Replies: only the first one counts, at any time and from any task (guarantees.md)."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """`Context.enter` keeps an async context manager open for the life of an actor instance."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Scheduling of actors: fair shares, no task while idle, and a limited stack (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from typing import Any

@@ -1,7 +1,5 @@
 """Actor startup, and cleanup after a failed start (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABCMeta
 from typing import Any

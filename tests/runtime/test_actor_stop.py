@@ -1,7 +1,5 @@
 """Stopping an actor, including repeated stop requests (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Timers: messages that an actor sends to itself later (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -1,7 +1,5 @@
 """Asks that end by a timeout or because the asker is cancelled (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

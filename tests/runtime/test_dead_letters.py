@@ -1,7 +1,5 @@
 """Dead letters are counted and passed to the hook (guarantees.md)."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """A shutdown lets queued work flow through the actors before it stops them (ACTOR-26)."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import permutations
 from typing import Any

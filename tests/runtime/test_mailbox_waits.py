@@ -1,7 +1,5 @@
 """Bounded mailboxes keep their bound, and no sender waits longer than it must (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

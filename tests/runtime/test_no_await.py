@@ -1,7 +1,5 @@
 """A replicated actor's handler cannot suspend, even without touching the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import current_task
 

@@ -3,8 +3,6 @@
 Only two things differ: sleeps are shorter, and undefined names get stand-ins.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """`on_terminated` and `on_child_stopped` follow the last messages of the actor that stopped (ACTOR-47)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from typing import Any

@@ -1,7 +1,5 @@
 """What happens after a failure: restart, resume, stop or escalate."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from random import Random

@@ -1,7 +1,5 @@
 """The internal interface for the cluster layer: delivery from other nodes, and the system's hooks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 `tests/cluster/calls` checks which calls a thread may make. These tests check their order and their effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Invalid durations, counts and flags are rejected before they have any effect."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

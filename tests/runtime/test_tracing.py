@@ -1,7 +1,5 @@
 """Context propagation between actors, and the interceptor (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """`ctx.watch` and `ref.terminated` report that an actor has stopped."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

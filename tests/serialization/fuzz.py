@@ -4,8 +4,6 @@ CORPUS is a directory, which is seeded if it is missing or empty. The options ar
 atheris, which tests/runs/test_environments.py installs.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from importlib import import_module

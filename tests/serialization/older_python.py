@@ -3,8 +3,6 @@
 Import this before `casty`. It does nothing on Python 3.15.
 """
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Mapping
 

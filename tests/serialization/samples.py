@@ -1,7 +1,5 @@
 """Random values that use every form of the encoding, for the round-trip tests and the fuzzer's corpus."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections import Counter, defaultdict, deque

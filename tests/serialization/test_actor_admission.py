@@ -3,8 +3,6 @@
 It analyzes the actor's annotations again only if the result may have changed.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import weakref

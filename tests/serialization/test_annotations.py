@@ -1,7 +1,5 @@
 """Tests that Casty accepts annotations that use names imported only under `TYPE_CHECKING`."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

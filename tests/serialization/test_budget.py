@@ -1,7 +1,5 @@
 """The encoder gives up early on a value that is small in memory, but huge or endless when it is encoded."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections import deque
 from decimal import Decimal

@@ -7,8 +7,6 @@ listed with its edit, in `unless`.
 For each cell, the old version of a package writes a value, and the new version reads it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from importlib import import_module

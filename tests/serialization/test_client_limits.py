@@ -1,7 +1,5 @@
 """Tests that values that are slow to decode are refused from clients, but stay readable once stored."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import operator

@@ -1,7 +1,5 @@
 """Tests that when a class is mistaken for another of the same name, the error says so and tells them apart."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, make_dataclass
 from types import ModuleType

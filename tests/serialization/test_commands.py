@@ -1,7 +1,5 @@
 """Every member decodes a command to the same value, also after a restart (COMMIT-6)."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from dataclasses import dataclass, field

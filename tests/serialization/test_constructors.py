@@ -1,7 +1,5 @@
 """A constructor judges new messages. It can neither refuse nor change what is stored or returned."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date

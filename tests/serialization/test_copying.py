@@ -1,7 +1,5 @@
 """The direct copy that nested asks use is indistinguishable from encoding and decoding."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import UTC, timedelta, timezone

@@ -3,8 +3,6 @@
 They also check that a decoding error does not reveal the contents of objects that the server constructed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum

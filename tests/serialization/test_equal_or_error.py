@@ -1,7 +1,5 @@
 """A value arrives equal to what was sent, or someone gets an error. This holds alone and in a table."""
 
-from __future__ import annotations
-
 import io
 import logging
 import re

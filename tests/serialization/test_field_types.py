@@ -1,7 +1,5 @@
 """The check for changed field types sees through wrappers around a type hint."""
 
-from __future__ import annotations
-
 from typing import Annotated, NewType, TypedDict
 
 import pytest

@@ -1,7 +1,5 @@
 """A `frozendict` can be sent and stored wherever a dict can (VALUE-1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal

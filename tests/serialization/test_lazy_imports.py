@@ -1,7 +1,5 @@
 """A lazy import counts as an import, but only a member's value can complete one."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A malformed table is refused, and no table hides a class or a cost from the checks of a client's value."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """Stored state is read by another version of its class either without loss or with an error."""
 
-from __future__ import annotations
-
 import random
 import sys
 import time

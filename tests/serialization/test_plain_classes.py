@@ -1,7 +1,5 @@
 """Members may send imported classes that nobody registered, but cannot run their code (spec VALUE-2)."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator

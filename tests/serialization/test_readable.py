@@ -1,7 +1,5 @@
 """Every value that can be sent arrives unchanged; all others are rejected (VALUE-8, COMMIT-6)."""
 
-from __future__ import annotations
-
 import datetime as dt
 import decimal
 import enum

@@ -1,7 +1,5 @@
 """The types that a node accepts; names from a peer never load or run code (spec VALUE-2; T-01, T-02)."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Random values arrive unchanged in every mode, whichever form of the encoding they take (VALUE-1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date
 from random import Random

@@ -1,7 +1,5 @@
 """The values that Python services use arrive equal and with their type, in all modes, or are refused."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A set in a command iterates in the same order on every member (COMMIT-6)."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import pickle

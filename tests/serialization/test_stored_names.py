@@ -1,7 +1,5 @@
 """Tests of `stored_as`, which lets a class rename its fields without changing the bytes that it stores."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, make_dataclass
 from typing import Any, NamedTuple
 

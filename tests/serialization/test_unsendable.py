@@ -1,7 +1,5 @@
 """Values that cannot be sent: the error says what, where and why (spec VALUE-1, PAYLOAD-6)."""
 
-from __future__ import annotations
-
 import cProfile
 import dataclasses
 import datetime as dt

@@ -1,7 +1,5 @@
 """User values arrive as they were sent, or the error names the problem (spec VALUE-*)."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import enum

@@ -1,7 +1,5 @@
 """`Room`, a distributed actor for tests, and `Journal`, which records what its instances do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Messages that queue up for a distributed actor: in a full mailbox, during a move, and at a graceful stop."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """The successive instances of one distributed actor, and the refs to them."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

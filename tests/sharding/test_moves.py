@@ -1,7 +1,5 @@
 """Distributed actors while hosts join, leave, crash, pause and lose their quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Ordinary and distributed actors whose messages and classes differ between application versions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass

@@ -1,7 +1,5 @@
 """The order and the deadline of a graceful shutdown, for one host and for a whole deployment."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The shard table, which assigns a distributed actor type's shards to hosts: its changes and its lifetime."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -4,8 +4,6 @@ Each package in `SIMULATORS` has a module `run`, whose function `run_seed` retur
 says what it checks. `test_seeds.py` runs the first seeds of each, and `tools/simulate.py` runs or replays any.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field

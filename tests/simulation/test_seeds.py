@@ -4,8 +4,6 @@ A node describes to its peers the classes that it could decode. In pytest's proc
 change the size of these frames, and with it the timing of the whole run. The seeds therefore run in a new one.
 """
 
-from __future__ import annotations
-
 from itertools import batched
 
 import pytest

@@ -1,7 +1,5 @@
 """A small application of durable counters, which the smoke tests run in embedded mode."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Every test here must pass on Linux, macOS and Windows, so none may use the `plat
 the same features in depth, but rely on signals, /proc or simulated I/O.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Helpers for testing data directories on the real file system."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Write sequences for the storage tests, and a simple model that computes the expected state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

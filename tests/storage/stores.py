@@ -1,7 +1,5 @@
 """The storage backends under test: real files, simulated files and memory."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

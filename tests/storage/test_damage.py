@@ -3,8 +3,6 @@
 Refusals are exact: they name the file and the offset, and they change nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

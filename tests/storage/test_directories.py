@@ -1,7 +1,5 @@
 """The data directory: ownership, locks and files (STORE-1, STORE-13, STORE-16)."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

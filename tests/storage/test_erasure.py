@@ -1,7 +1,5 @@
 """Tests of how an erasure removes data from the storage files."""
 
-from __future__ import annotations
-
 from casty.raft.types import Index, Write
 from casty.testing.sim.files import SimulatedDisk
 from tests.storage.histories import append, chunks_of, command, commands, compact, snapshot

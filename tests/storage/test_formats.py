@@ -1,7 +1,5 @@
 """A directory gets a later file format with the first data that needs it, and no earlier (STORE-35)."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

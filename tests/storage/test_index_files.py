@@ -1,7 +1,5 @@
 """Tests of the index file that is stored beside a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A start verifies only the part of a snapshot that its index does not cover."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`MemoryStorage`: simulated power cuts, failed syncs and lost disks (STORE-15)."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Long random write sequences on every storage backend, compared with a simple model (STORE-2)."""
 
-from __future__ import annotations
-
 from random import Random
 
 from casty.raft.log import Log, size_of

@@ -1,7 +1,5 @@
 """Real disks that are full or fail: the error is final, and durable data can still be read."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The record format: detection of cut, changed and zeroed bytes (STORE-3 to STORE-8)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from struct import pack, unpack_from

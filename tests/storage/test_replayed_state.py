@@ -1,7 +1,5 @@
 """A `ReplayedState` that begins in the middle of the log, because older segments were removed (STORE-10)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.raft.types import Entry, HardState, Index, base_after

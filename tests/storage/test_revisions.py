@@ -1,7 +1,5 @@
 """Storage revisions: a node's own, and those it records for its peers (STORE-18, STORE-19)."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The scrubber finds damage while the server runs."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import threading

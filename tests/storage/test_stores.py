@@ -1,7 +1,5 @@
 """Every implementation of `Storage` gives the same results."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from inspect import signature

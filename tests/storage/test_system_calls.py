@@ -1,7 +1,5 @@
 """The system calls made by file storage, as recorded by strace."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shared test helpers."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Local actors that record, raise, wait or reply as a test instructs them to."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

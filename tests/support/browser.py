@@ -1,7 +1,5 @@
 """Opens web pages in headless Chromium, for tests marked `needs("chromium")`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Runs a command line on behalf of a test."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

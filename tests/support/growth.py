@@ -1,7 +1,5 @@
 """Checks that work grows in proportion to its size, by counting steps instead of timing them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from types import FrameType

@@ -1,7 +1,5 @@
 """A pytest plugin for long runs. It implements the marker `alone`, and lets `--last-failed` resume a run."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final

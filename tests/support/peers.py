@@ -1,7 +1,5 @@
 """Scripted peers that can complete a valid handshake and then send arbitrary bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Exceptions that user code may raise, and the ways to raise them, for tests of error handling."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A TCP server for tests that works both in virtual time and with real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -5,8 +5,6 @@ listed in `skips.toml` fails with the reason it did not run. A test whose `platf
 operating system need not be listed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Payloads for the snapshots that tests create, since a `Snapshot` holds only metadata."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from casty.raft.types import Snapshot

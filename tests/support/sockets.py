@@ -1,7 +1,5 @@
 """The three ways in which a peer can close a connection on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -8,8 +8,6 @@ longer, but the same timeouts expire as on an idle one.
 uvloop and subprocesses use the real clock, so nodes there need timeouts that are long enough for any load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A fixture that sees Casty's tasks as an error tracker such as Sentry does."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Generator

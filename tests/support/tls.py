@@ -1,7 +1,5 @@
 """A certificate authority for tests, and helpers for nodes that use TLS."""
 
-from __future__ import annotations
-
 import datetime
 import ssl
 from pathlib import Path

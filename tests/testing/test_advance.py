@@ -1,7 +1,5 @@
 """Tests of `Cluster.advance` and `Cluster.worker`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests of how `check_backup` and `casty backup verify` check the secondary indexes in a backup."""
 
-from __future__ import annotations
-
 import tracemalloc
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`check_backup` reads a backup as the next application version would, which may retire an actor type."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Tests of `Cluster`, with which a user's test kills, restarts and partitions nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Simulated machines behave like real ones wherever a node's guarantees depend on it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A failure that no caller receives fails the test, unless the test expects it."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from dataclasses import dataclass

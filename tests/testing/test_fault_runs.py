@@ -1,7 +1,5 @@
 """`run_with_faults` detects each kind of guarantee violation and reports the seed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """`run_with_faults` checks the calls of `execute`, and their results."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tests that `Faults` injects each kind of fault, and that each fault heals by itself."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The `History` checks that no seed of `run_with_faults` exercises."""
 
-from __future__ import annotations
-
 from casty import CommitUncertainError, NotExecutedError
 from casty.testing.history import History
 

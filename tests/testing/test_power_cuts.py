@@ -1,7 +1,5 @@
 """The states in which a power cut leaves a simulated disk, and the memory needed to choose one."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import tracemalloc

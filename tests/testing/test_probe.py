@@ -1,7 +1,5 @@
 """Tests of `Probe`, the actor that records messages for users' tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

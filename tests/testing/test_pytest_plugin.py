@@ -1,7 +1,5 @@
 """The pytest plugin, which loads in every project and so must cost nothing when unused."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of `are_equal`, which must accept snapshots of equal states whose dicts are ordered differently."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import pickle

@@ -1,7 +1,5 @@
 """Tests of `Version`, with which the nodes of a `Cluster` run different versions of one package."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

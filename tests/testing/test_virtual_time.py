@@ -1,7 +1,5 @@
 """`run`: virtual time for users' tests, and clear errors where a test waits for something real."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """The load generator and the accounting of the open-loop benchmark."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the checks of the benchmark's `tpcc` group accept a correct database and reject faulty ones."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests of the pages prepared for Sphinx. `tools/dev docs` builds the site and checks its links."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the stress tool's fault plans and consistency checks, and short runs of it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the journal checks of the stress workload `distributed` detect each kind of violation."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

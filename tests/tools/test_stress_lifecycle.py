@@ -1,7 +1,5 @@
 """Tests that the stress workload `lifecycle` detects each kind of wrong data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of which revisions `python tools/stress upgrade` accepts, and of whether its checks can fail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`execute` and `commands`: checkers must infer the stated types, and reject the lines with an ignore."""
 
-from __future__ import annotations
-
 from typing import Any, assert_type
 
 from casty import ActorSystem, Client, ClusterHandle, Context, DistributedActorSystem

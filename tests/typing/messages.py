@@ -1,7 +1,5 @@
 """Actors and messages shared by the typing tests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

@@ -3,8 +3,6 @@
 Each ignore is the test: where a checker accepts the line, it reports the ignore as unused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from typing import ClassVar, assert_never

@@ -1,7 +1,5 @@
 """Topics: checkers must infer the stated types, and reject the lines with an ignore."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import assert_type

@@ -1,7 +1,5 @@
 """Codecs for tests, set up as on a node, with simple refs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from casty.serialization.registry import TypeRegistry

@@ -1,7 +1,5 @@
 """The types that the golden vectors call `shop.orders`; the README beside the vectors describes them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, Flag
 

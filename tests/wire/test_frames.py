@@ -1,7 +1,5 @@
 """Tests of the frame layout, partial reads, size limits and the end of a stream (spec FRAME-*)."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -5,8 +5,6 @@ To replay a failing seed and print its bytes, run:
     python -m tests.wire.test_fuzz SEED
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable

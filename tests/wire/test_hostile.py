@@ -1,7 +1,5 @@
 """Hostile payloads cost little time and memory (PAYLOAD-6, VALUE-4; X-02 … X-04)."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """Messages between nodes, except Raft's: encoding and decoding (spec PAYLOAD-*, MSG-*, HELLO-*)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Raft's messages: encoding, decoding and invalid content (APPEND-9, FORM-6, FORM-8; R-29, X-05)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """The library, the suite's independent codec and the golden vectors agree on tables and shared objects."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import random

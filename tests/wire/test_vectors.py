@@ -1,7 +1,5 @@
 """The library decodes every golden vector to the expected value (F-01, F-12 … F-15, M-10, X-05)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Loads the golden vectors and turns their JSON into msgpack values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

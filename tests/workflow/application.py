@@ -1,7 +1,5 @@
 """A harness that runs any function as a workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

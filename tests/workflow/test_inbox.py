@@ -1,7 +1,5 @@
 """The messages that wait for a later step of a workflow: their order, and what they cost."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

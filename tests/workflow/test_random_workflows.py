@@ -4,8 +4,6 @@ Random sagas, which messages and deadlines cancel, end fully done or fully undon
 pauses them, their workers stop gracefully, and due timers run before or after the workers' requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable

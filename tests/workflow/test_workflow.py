@@ -1,7 +1,5 @@
 """`casty.workflow` and its sample workflows, in virtual time with faults and deploys."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

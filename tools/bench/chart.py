@@ -1,7 +1,5 @@
 """Draws the README's chart: six workloads, including those where another system is faster than Casty."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NotRequired, TypedDict

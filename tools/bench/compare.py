@@ -5,8 +5,6 @@ an identical one. More rounds on the same processes cannot average that out, so 
 regularly. See Mytkowicz et al., "Producing Wrong Data Without Doing Anything Obviously Wrong!" (ASPLOS 2009).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -3,8 +3,6 @@
 This module uses the standard library only, like `bench.worker`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import batched, cycle

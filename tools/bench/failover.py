@@ -4,8 +4,6 @@ Each round runs `run_client` in a new process, so that the client has the same v
 It starts a new cluster with default options, whose members run `run_member`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The internals of Casty that the benchmarks need."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty import DistributedActorSystem

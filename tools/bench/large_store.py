@@ -8,8 +8,6 @@ Filling the store with messages would take too long, so its snapshot is generate
 `main` runs a cluster member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

@@ -5,8 +5,6 @@ calls arrive as a Poisson process whatever the server does, and latency counts f
 Schroeder, Wierman and Harchol-Balter, "Open Versus Closed: A Cautionary Tale" (NSDI 2006).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Plots the results of the open-loop benchmark for the manual. Requires matplotlib."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from bench.overload import TIMEOUT_SECONDS, Curve

@@ -1,7 +1,5 @@
 """The large messages of the `remote` group, which every system echoes. They are the same in every process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Store the published results, and generate the README chart and the numbers in the manual from them."""
 
-from __future__ import annotations
-
 import json
 import re
 import statistics

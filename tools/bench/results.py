@@ -1,7 +1,5 @@
 """Summary statistics for benchmark samples: medians, quartiles and ratios."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

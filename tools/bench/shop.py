@@ -3,8 +3,6 @@
 This module uses only the standard library, like `bench.worker`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 from random import Random

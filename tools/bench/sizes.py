@@ -1,7 +1,5 @@
 """The group `sizes`: the memory and disk space that the records of the example `shop` take."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each peer gets its own environment, because one of them is also named `casty`.
 """
 
-from __future__ import annotations
-
 import compileall
 import os
 import platform

@@ -1,7 +1,5 @@
 """Format benchmark results as a text table."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from bench.results import Result

@@ -1,7 +1,5 @@
 """The targets of the `client` group: throughput against PostgreSQL, and the cost of idle clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ async context manager that yields a `Measurable`. This module uses only the stan
 system runs in its own virtual environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The command line of `tools/dev deploy-check`, which runs the selected checks in sequence."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Parses the deployment files without any external program."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

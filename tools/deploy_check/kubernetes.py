@@ -4,8 +4,6 @@ After each step, the shop must ship a new order, and must still have every order
 New versions of the shop are mounted from ConfigMaps, so that the check needs one image and no registry.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

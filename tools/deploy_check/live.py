@@ -4,8 +4,6 @@ Each fault must fire its alert and appear in `casty status`, and all alerts must
 rules are those in `alerts.yml`, with shorter durations but the same thresholds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs shell commands against one new namespace of a Kubernetes cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

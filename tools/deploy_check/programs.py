@@ -1,7 +1,5 @@
 """Run external programs, with installation hints for any that are missing."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Deployment checks that need no running node."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

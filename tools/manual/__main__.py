@@ -1,7 +1,5 @@
 """Builds the site in build/site. A warning, a broken link or a missing anchor fails the build."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Lists the public API, and expands the `api` blocks of the manual into Sphinx autodoc directives."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The Sphinx configuration for the manual, whose sources `pages.py` prepares."""
 
-from __future__ import annotations
-
 import builtins
 import os
 

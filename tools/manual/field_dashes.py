@@ -4,8 +4,6 @@ Sphinx writes two hyphens there, and relies on `smartquotes` to turn them into a
 setting off.
 """
 
-from __future__ import annotations
-
 from docutils import nodes
 from sphinx.application import Sphinx
 

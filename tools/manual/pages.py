@@ -8,8 +8,6 @@ The pages have no directives, so that they read well without the site. This modu
 - autodoc directives, in place of each block of the language `api`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

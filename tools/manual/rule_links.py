@@ -4,8 +4,6 @@ A rule is defined by a heading that consists of its id. Ids in code, headings an
 are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import cache

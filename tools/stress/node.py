@@ -5,8 +5,6 @@ every disk sync, in seconds, and is answered with a status report. The node shut
 or when its input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json

@@ -1,7 +1,5 @@
 """`Nodes` manages the node processes of a workload. `polls` and `retry` wait for the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

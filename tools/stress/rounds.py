@@ -1,7 +1,5 @@
 """`Rounds` decides how much of a fault plan to run. Plans are infinite and depend only on their seed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ Seeds serve only for the first contact. After that, nodes and clients dial the a
 its hello (spec PEER-4), so a relay sees all of their connections only if that address leads to it.
 """
 
-from __future__ import annotations
-
 import shlex
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple

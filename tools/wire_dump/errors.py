@@ -1,7 +1,5 @@
 """Errors that wire-dump reports as a short message rather than a traceback."""
 
-from __future__ import annotations
-
 
 class SourceError(Exception):
     """The input cannot be opened, or is compressed in a way that the tool cannot read."""

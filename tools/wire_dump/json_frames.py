@@ -1,7 +1,5 @@
 """Converts frames to JSON and back, in the format of the golden vectors (`spec/vectors/README.md`)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The output formats of `-o`: text, JSON, hex and columns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 

@@ -3,8 +3,6 @@
 Commands print through this module, through an `output.Writer`, or as JSON. All three escape control characters.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """`casty actors`: inspect actors, and manage the outbox and job queues."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -5,8 +5,6 @@ CA keys live in DIR/authorities, so copying the files in DIR does not leak them.
 certificates. `inventory` remembers them after their files have been moved.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Collection, Iterable, Iterator

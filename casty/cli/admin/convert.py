@@ -1,7 +1,5 @@
 """The part of `casty recover` and `casty restore` that converts the data of Casty 0.1 and 0.2."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from casty.base.shell import shell_word

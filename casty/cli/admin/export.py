@@ -1,7 +1,5 @@
 """`casty export`: write the actors of a backup or an archive to a new SQLite file (ACTOR-123)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -4,8 +4,6 @@ SQLite compares values of different types without an error: any text is greater 
 integer equals the text of a key only if its column is declared numeric. See "Datatypes In SQLite", section 4.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

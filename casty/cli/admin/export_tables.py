@@ -4,8 +4,6 @@ The store can come from any source, because this module opens no files. A first 
 of each attribute, which determine the schema, and a second pass inserts one actor or row at a time.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Lets commands that write files clean up when they are terminated."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Generator

@@ -5,8 +5,6 @@ the machine that uses it. So the inventory keeps a copy in DIR/authorities/issue
 the CA. When a name gets a new key, the certificate for the previous one is kept as NAME.old-HASH.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

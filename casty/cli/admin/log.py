@@ -1,7 +1,5 @@
 """`casty log`: list the entries in one member's Raft log."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`casty members` and `casty transfer-leadership`: change a running cluster's membership or leader."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -1,7 +1,5 @@
 """Shows the progress of long commands on standard error."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

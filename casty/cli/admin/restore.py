@@ -1,7 +1,5 @@
 """`casty restore`, `recover`, and the verbs of `casty backup` that need no running cluster."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import stat

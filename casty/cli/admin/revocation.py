@@ -3,8 +3,6 @@
 Revocation reads only certificates, so it needs no private key, and works for those of any CA.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`casty snapshot`: make every member take a snapshot."""
 
-from __future__ import annotations
-
 import argparse
 
 from casty.base.arguments import checked_seconds

@@ -10,8 +10,6 @@ takes the first of these forms that fits:
 Files and pipes always receive the whole table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, TextIO

@@ -1,7 +1,5 @@
 """`casty backup verify`: check a backup file offline and summarize its contents."""
 
-from __future__ import annotations
-
 import operator
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The actors used by `casty demo`: replicated accounts that pay each other, and an auditor on each node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from casty import (

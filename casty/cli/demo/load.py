@@ -1,7 +1,5 @@
 """The demo's workload: transfers between accounts, receipt jobs, and audits of the total balance."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The steps that `casty demo` runs, and the checks that follow each step."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

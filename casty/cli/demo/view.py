@@ -1,7 +1,5 @@
 """The output of `casty demo`: a live view on a terminal, plain lines everywhere else."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

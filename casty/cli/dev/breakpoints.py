@@ -1,7 +1,5 @@
 """Disables `breakpoint()` in the subprocesses that `casty dev` starts, since they have no terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Adapts pdb and signal handling for `casty dev --nodes 1`, where a debugger may pause the event loop."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os

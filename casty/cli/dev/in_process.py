@@ -1,7 +1,5 @@
 """Runs the node inside the `casty dev --nodes 1` process, so that a debugger can step through actor code."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Watches the application's source files for `casty dev --reload`. Requires the package watchfiles."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

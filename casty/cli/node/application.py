@@ -1,7 +1,5 @@
 """Load and call the user's setup function, given as `module:function`."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

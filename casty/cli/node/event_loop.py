@@ -3,8 +3,6 @@
 This applies only to the command line. An embedded system runs on its host program's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

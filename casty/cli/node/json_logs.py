@@ -8,8 +8,6 @@ last lines of a process that crashes.
 This module needs the extra `json-logs`.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

@@ -3,8 +3,6 @@
 `spec/launch.md` defines its commands and results.
 """
 
-from __future__ import annotations
-
 import hashlib
 from io import BytesIO
 from math import isnan

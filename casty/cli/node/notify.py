@@ -1,7 +1,5 @@
 """Report the state of a node or worker to systemd through sd_notify(3), if `NOTIFY_SOCKET` is set."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

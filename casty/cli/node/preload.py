@@ -5,8 +5,6 @@ then forks many nodes. The imported modules must not generate random numbers, re
 threads at import time, because every node would inherit the same state.
 """
 
-from __future__ import annotations
-
 import contextlib
 from importlib import import_module
 

@@ -5,8 +5,6 @@ graceful shutdown, after which signals are ignored. The exit status is always 0.
 early as possible, this module and its package import nothing slow, not even typing or contextlib.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Estimates how long the apply callback takes, so that commands that would time out can be refused. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 WAIT_SHARE: Final = 0.75

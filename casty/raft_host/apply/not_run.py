@@ -1,7 +1,5 @@
 """Remembers which entries the sessions have kept from the apply callback, for `casty log`. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

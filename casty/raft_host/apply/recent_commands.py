@@ -1,7 +1,5 @@
 """The latest commands that the apply callback has accepted, which `commands` reads (spec EXECUTE-7). Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from itertools import islice

@@ -3,8 +3,6 @@
 A result is encoded before the next command runs, because that command may change the objects in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

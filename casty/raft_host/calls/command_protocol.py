@@ -8,8 +8,6 @@ A command in a request is [sequence, key, data, seconds]. Its result is [status,
 `Status` or an error code. A request that fails as a whole is answered with {code, text}.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from casty.base.text import shown

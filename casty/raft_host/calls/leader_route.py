@@ -1,7 +1,5 @@
 """Sends requests to actors on the leader, retrying across leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 This module also defines the error codes with which members answer failed requests.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from casty.base.text import shown

@@ -4,8 +4,6 @@ The sessions cannot be relied on for them. One request can produce more results 
 caller would lose some in a healthy cluster.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -4,8 +4,6 @@ The format follows from the bytes alone. A follower stores entries and snapshots
 nothing that it learns from applying them would come in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@ a second, and at a shutdown. Reading stops at the first damaged update, so a cra
 The checksum also covers the format and the storage id, so a file that describes another log reads as empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from functools import partial

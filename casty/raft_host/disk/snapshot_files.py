@@ -1,7 +1,5 @@
 """Streams snapshots to and from storage in worker threads, never holding a whole one in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

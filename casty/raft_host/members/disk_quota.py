@@ -10,8 +10,6 @@ of the reserve. If only the leader is full, it transfers leadership. A full foll
 while saving a snapshot, and none that do not fit, because they would block the write that compacts its log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import deque

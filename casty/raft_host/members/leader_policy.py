@@ -6,8 +6,6 @@ members use the same ranking, and leadership moves only to a better member, so i
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ connections, but then a new one succeeds. A hung or unreachable machine does nei
 election timeout.
 """
 
-from __future__ import annotations
-
 from casty.network.address_book import Dial
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh

@@ -4,8 +4,6 @@ It holds a JSON object that maps the cluster's name to pairs of a node id and an
 restarted under another cluster name therefore starts afresh.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ or receives a snapshot, and finishes the first time that its state catches up wi
 falls behind under load does not count as replaying, however far it lags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from casty.raft.node import Raft

@@ -1,7 +1,5 @@
 """`SchemaGossip` learns which commands the other members can read (spec PEER-16)."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from zlib import crc32
 

@@ -9,8 +9,6 @@ recent boots with their starting revisions. That history must include the last b
 its writes, and must not include a boot that was rejected (spec HELLO-10, HELLO-11, PEER-11).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final

@@ -1,7 +1,5 @@
 """Rejects members that restarted from a stale data directory (spec HELLO-11)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from casty.base.logs import logger_of

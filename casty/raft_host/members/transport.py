@@ -1,7 +1,5 @@
 """`RaftTransport` sends the Raft core's messages and tells the core which members are reachable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import cast
 

@@ -13,8 +13,6 @@ Erasing a reply must never let a message run twice, so sessions keep their seque
 keys keep an emptied record.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Iterator

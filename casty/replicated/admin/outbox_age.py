@@ -1,7 +1,5 @@
 """Finds the age of the oldest outbox message without reading the whole outbox for every status request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from casty.base.sorted_map import OrderedMap, end_of

@@ -5,8 +5,6 @@ and passes its health checks. An embedded application may have neither metrics n
 its log is the only place where a forgotten pause shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The items of a change feed. Each carries a cursor from which a reader can resume."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

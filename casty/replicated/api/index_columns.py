@@ -4,8 +4,6 @@ The method returns tuples, called entries, and a *column* is one position in the
 reject a value that could never match, and return enum members, which an index stores as their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime

@@ -1,7 +1,5 @@
 """The interface of secondary indexes: `index` and `unique_index` declare them, and `Entries` reads them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Validates job keys and the settings of job classes. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`stored_as` lets a field or an actor's attribute keep its stored name when it is renamed in the code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import cast
 

@@ -1,7 +1,5 @@
 """`Table`: a mapping for large actor state, whose rows are loaded and saved individually."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from enum import Enum
 from operator import attrgetter

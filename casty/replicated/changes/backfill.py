@@ -1,7 +1,5 @@
 """Builds the index of a newly declared change feed from the existing actors (spec CHANGES-1)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from casty.errors import NotExecutedError

@@ -1,7 +1,5 @@
 """The client side of a change feed, which fetches one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, cast

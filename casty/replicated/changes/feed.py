@@ -6,8 +6,6 @@ The store may change while a page is being built. This is harmless, because a ch
 the index. A reader that reaches the end has therefore seen the current state of every actor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Tracks fire-and-forget messages to replicated actors until their outcome is known."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Routes the requests of a node or client to the member that executes them."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

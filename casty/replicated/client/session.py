@@ -15,8 +15,6 @@ Invariants:
 - A request goes only to the cluster in which its session was opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Batches the requests made in one event loop iteration into frames (spec SESSION-8)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Allows a node or client to decode the types of the actor classes that it passes to `ref`."""
 
-from __future__ import annotations
-
 from typing import Any, get_origin
 
 from casty.replicated.api.actor import ReplicatedActor

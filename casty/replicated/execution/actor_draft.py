@@ -1,7 +1,5 @@
 """`ActorDraft`: one actor's data, as a transaction has changed it so far. Pure."""
 
-from __future__ import annotations
-
 from casty.base.sorted_map import OrderedMap
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import Writes

@@ -5,8 +5,6 @@ the initial type. A mismatched value without that metadata must therefore have b
 version of the class, unless it is a number in an untyped record of store format 4.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict, deque
 from decimal import Decimal

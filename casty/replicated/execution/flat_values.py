@@ -3,8 +3,6 @@
 A value is *flat* if it is a scalar, a record whose fields are declared as scalars, or a collection of either.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Idempotency keys: a message runs once, and its retries receive the first response (spec SESSION-10)."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """`IndexChanges`: the index entries that a transaction has written so far. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Indexed values are often personal data, so no error in this module contains one.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Converts attributes stored by another version to the current actor class (ACTOR-61, ACTOR-95)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple, cast
 

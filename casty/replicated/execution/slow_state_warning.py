@@ -1,7 +1,5 @@
 """Warns about actor classes whose state is slow to save (ACTOR-43)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.base.logs import logger_of

@@ -19,8 +19,6 @@ A process has only one alarm timer. While the application's own `signal.alarm` i
 timer alone and relies on `sys.monitoring`. That alarm still terminates the process, as it would without Casty.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

@@ -1,7 +1,5 @@
 """Runs index methods on stored actors, outside any transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -6,8 +6,6 @@ until no member declares it would stop writes for as long as the last such membe
 voters therefore decides (spec REPLICA-19).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ that hold a slot. All other waiting jobs are in their key's *backlog*. When a he
 the back of the ready queue. Finding the next job therefore never scans a backlog or a blocked key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice

@@ -7,8 +7,6 @@ Jobs are converted one at a time as they are used, so a large backlog needs no l
 - Every waiting job is in the ready queue. It joins its key when it reaches the front.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

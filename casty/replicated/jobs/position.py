@@ -1,7 +1,5 @@
 """`Position`: the sort key that orders the waiting jobs of a queue. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from casty.replicated.store.keys import time_of

@@ -1,7 +1,5 @@
 """Reads a `JobQueue` directly from the store, without running the actor, for operators and backups. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast

@@ -1,7 +1,5 @@
 """The token bucket that enforces a job class's `rate_limit` (ACTOR-101). Pure."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

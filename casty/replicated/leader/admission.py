@@ -1,7 +1,5 @@
 """Decides which writes may proceed when memory or disk space runs out (spec REQUEST-9, REQUEST-10)."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Deletes expired idempotency keys and change feed tombstones, on the leader."""
 
-from __future__ import annotations
-
 from casty.errors import NotExecutedError
 from casty.node.node import Node
 from casty.replicated.execution.idempotency import IdempotencyRecord

@@ -4,8 +4,6 @@ A member that cannot page advertises a limit, and `Pipeline.commit` enforces the
 a majority, because a member with a full disk can wait, but one that runs out of memory is killed.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -4,8 +4,6 @@ A channel is the ordered queue from one sender to one receiver. Channels are ser
 that cannot run blocks only its own channel. Job outcomes are unordered, so they never block other messages.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from casty.base.sorted_map import end_of

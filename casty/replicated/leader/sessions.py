@@ -11,8 +11,6 @@ Messages run in sequence order. Each names its predecessor, so the client can sk
 An abandoned message can no longer take effect once a later one has run.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Such classes must never be mistaken for one class that was relocated. The leader
 and clients read them through `NameCollisionCache`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 

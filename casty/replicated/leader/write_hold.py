@@ -1,7 +1,5 @@
 """`WriteHold`, which suspends a leader's writes while it checks that it can read the stored data (CHECK-2)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

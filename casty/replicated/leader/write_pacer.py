@@ -6,8 +6,6 @@ at once, every other write would have to wait for that long.
 All sizes here are fractions of the memory that the store has for changes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.replicated.store.state_machine import FlushProgress

@@ -3,8 +3,6 @@
 Every member records when it applied each renewal, so a new leader does not have to restart the countdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from math import inf

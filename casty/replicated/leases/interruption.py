@@ -5,8 +5,6 @@ swallows a cancellation leaves that count too high for good (see `clear_stale_ca
 then let its own `CancelledError` escape, and end the holder's task in silence.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -22,8 +22,6 @@ No clock helps a process that stalls right after checking the time: when it resu
 noticing. Fencing tokens, which increase with every holder, protect against that case.
 """
 
-from __future__ import annotations
-
 import math
 
 # Fractions of the lease duration.

@@ -1,7 +1,5 @@
 """Casty's own dataclasses that can appear in states and messages. All nodes and clients accept them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

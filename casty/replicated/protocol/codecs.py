@@ -9,8 +9,6 @@ value:
   The name means the copy, unless the value's declared type rules that out. See `Codecs.decode_stored`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy

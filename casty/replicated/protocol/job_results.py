@@ -1,7 +1,5 @@
 """Decodes a job's outcome, and checks the result against its declared type, which can change (VALUE-12)."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, replace

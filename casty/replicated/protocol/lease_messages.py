@@ -1,7 +1,5 @@
 """The address, messages and replies of the built-in lease actor (spec LEASE-1)."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from casty.serialization.packing import pack

@@ -3,8 +3,6 @@
 A certificate has a role, and may have a *scope*, which limits it to some actor types and job classes. Pure.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.base.addresses import actor_type_of, split_address

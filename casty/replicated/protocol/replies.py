@@ -1,7 +1,5 @@
 """Converts a response into the reply or exception for its caller, whether a client or another actor."""
 
-from __future__ import annotations
-
 from typing import Any, Final, cast
 
 from casty.errors import (

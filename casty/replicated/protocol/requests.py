@@ -3,8 +3,6 @@
 All requests in a frame are of the same kind, so the leader has to check their session only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product
 from types import NoneType

@@ -5,8 +5,6 @@ out. So the caller reserves the end of its timeout for the commit and the reply,
 request's *budget*. A request that is still queued when its budget runs out is rejected instead of run.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -3,8 +3,6 @@
 A change only moves the parked requests back to their callers' queues. The scheduler runs them later.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from math import inf

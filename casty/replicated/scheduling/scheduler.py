@@ -13,8 +13,6 @@ A source whose step ran long is throttled for an equal time, which leaves half o
 second source of the same identity does so meanwhile, the whole identity is throttled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict

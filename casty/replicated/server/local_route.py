@@ -1,7 +1,5 @@
 """Routes a node's own requests, serving them locally when it can and sending them to the leader otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from casty.node.endpoint import Endpoint

@@ -4,8 +4,6 @@ Each response carries a *version*, which identifies the state that the query rea
 sends it back with its next request. That request is held until the version changes or the wait times out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Runs read-only queries on this member, and forwards those that its application version cannot decode."""
 
-from __future__ import annotations
-
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError, SerializationError
 from casty.network.roles import MEMBER

@@ -6,8 +6,6 @@ it asks the leader how far the log is committed, and waits until it has applied 
 the same however many clients there are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ should have ended long ago, such as an expired session. So the leader fires thos
 query runs again on the same member.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

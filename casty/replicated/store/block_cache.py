@@ -6,8 +6,6 @@ is on *probation*, and becomes *protected* only if it is needed again soon after
 block many times in a row, but does not come back to it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

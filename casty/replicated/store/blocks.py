@@ -4,8 +4,6 @@ Blocks exist only in the index: the snapshot is the same stream of keys and valu
 *rank* of a key is the number of keys before it.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import batched, chain, islice

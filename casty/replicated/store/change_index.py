@@ -8,8 +8,6 @@ key locates the tombstone, which is removed if the actor is created again. In st
 have no pointer, and then stays until it expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple, cast

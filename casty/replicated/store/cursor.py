@@ -6,8 +6,6 @@ old snapshot on the disk. A cursor remembers only its position, and continues in
 A key that exists throughout the scan is visited exactly once. Other keys may or may not be visited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, Protocol
 

@@ -11,8 +11,6 @@ let Casty delete an actor's entries without running the application's code.
 An index holds the entries of exactly those actors whose store keys sort before the position in its state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, cast
 

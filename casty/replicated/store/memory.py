@@ -4,8 +4,6 @@ Normally a snapshot is about to free the memory, so writes wait for it. If somet
 waiting might never end. The member then keeps applying the log, and reports a limit for the leader to enforce.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.base.sorted_map import OrderedMap

@@ -5,8 +5,6 @@ therefore either among the changes or visible in the file, never both. There are
 counting a range reads at most two blocks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial

@@ -11,8 +11,6 @@ When the store's memory reaches half of `max_store_size`, the pager requests a s
 The durable state is always the snapshot that the log refers to, plus the entries after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 A pause is a single store key. Paused work stays where it is, and the leader skips it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`PendingState`: the store as it will be once the leader's batches are applied (spec REPLICA-8). Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """`RankSet`: a copy-on-write bitmap with one bit for each key of a file. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from casty.base.range_counts import RangeCounts

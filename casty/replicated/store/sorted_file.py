@@ -3,8 +3,6 @@
 No byte is ever used, or copied into the next snapshot, before the checksum of its block has been verified.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A compressed backup can expand to a thousand times its size, and a genuine one m
 No size limit can tell the two apart, so this module skips over values instead of holding them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES

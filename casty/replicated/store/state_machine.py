@@ -8,8 +8,6 @@ Writes must never be applied twice, or to a different state than the one the lea
 are never reused, this one check prevents both, even if the leader was out of date.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, count, repeat

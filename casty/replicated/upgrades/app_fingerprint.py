@@ -1,7 +1,5 @@
 """The application fingerprint, a number by which members tell whether they run the same code (spec PEER-21)."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterable

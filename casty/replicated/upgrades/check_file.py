@@ -18,8 +18,6 @@ A new record never overlaps the current one, and slot 0 changes only after the r
 failure therefore leaves one of the two intact.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

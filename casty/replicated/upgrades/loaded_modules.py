@@ -4,8 +4,6 @@ Libraries count too, since an upgrade may change what one computes. Python's own
 not, so that upgrading them does not count as other code.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import sysconfig

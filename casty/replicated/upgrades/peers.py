@@ -1,7 +1,5 @@
 """Tracks the other members' application versions, and asks which records they can decode (spec CHECK-1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import batched
 from typing import Any, Final, NamedTuple

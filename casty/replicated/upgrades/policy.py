@@ -7,8 +7,6 @@ Every plan includes the indexed types, even if no fingerprint differs. A changed
 can make an index method return other entries than the stored ones. A unique index then admits duplicates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

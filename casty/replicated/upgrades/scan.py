@@ -4,8 +4,6 @@ A scan is a generator that yields after each short step, so its caller decides w
 change between steps.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Runs the scans that test whether stored records can be decoded, between a member's other work (ACTOR-96)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial

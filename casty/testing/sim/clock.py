@@ -1,7 +1,5 @@
 """Virtual time, which stands still while code runs and then jumps to the next event."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Adds delays, failures and power cuts to `casty.testing.sim.files`."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

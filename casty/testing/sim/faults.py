@@ -1,7 +1,5 @@
 """Inject temporary faults into a simulation at random times."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from random import Random

@@ -5,8 +5,6 @@ own modules runs, they replace the test's in `sys.modules`. Import statements, l
 and Casty all look there, so none of them needs a hook. Libraries, including Casty, stay shared.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, ModuleType

@@ -1,7 +1,5 @@
 """Simulated hosts and processes. Each process has its own event loop and threads; all share one clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -5,8 +5,6 @@ resumes a thread and waits until it blocks again on the disk, a queue or another
 determines the order in which threads run.
 """
 
-from __future__ import annotations
-
 import contextvars
 import math
 import sys

@@ -1,7 +1,5 @@
 """`SimulatedTransport`: asyncio's transport for a simulated connection."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import copy_context
 from typing import Any

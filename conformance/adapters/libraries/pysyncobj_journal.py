@@ -9,8 +9,6 @@ Half of the trials send entries in small batches. The option `--large-batches` k
 them, which avoids two known bugs of version 0.3.17 (see ../../LIBRARIES.md).
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import json

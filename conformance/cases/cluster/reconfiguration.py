@@ -3,8 +3,6 @@
 Every case finishes with `Cluster.expect_consistent`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test steps that announce a cluster id to the node under test, and check that it announces its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance.harness.connection import Received

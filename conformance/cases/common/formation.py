@@ -1,7 +1,5 @@
 """Test steps that ask the node under test for its vote in the first election of a new cluster."""
 
-from __future__ import annotations
-
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed

@@ -1,7 +1,5 @@
 """The address of a job queue and the id of its first job, which several groups of conformance cases use."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.wire.batch import stamp

@@ -1,7 +1,5 @@
 """Steps for a simulated follower of the leader under test: losing its connections, and catching up."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from conformance.harness.connection import Received

@@ -1,7 +1,5 @@
 """Test steps that acquire and renew a lease, a lock that expires, through the node under test."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.cases.common.sessions import Session, expect_response, ok, session_message

@@ -1,7 +1,5 @@
 """Steps that fill the log of a live cluster with many writes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.harness.cluster import Cluster

@@ -1,7 +1,5 @@
 """Test steps that check which servers the node under test needs to win an election, or to commit an entry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Steps that build log entries for the replicated store, as a previous leader would write them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from conformance.wire.batch import Batch, stamp

@@ -1,7 +1,5 @@
 """Steps that open client sessions, send messages in them and check the responses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

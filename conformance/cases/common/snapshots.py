@@ -1,7 +1,5 @@
 """Steps that send snapshots to the node under test and check its resulting state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any

@@ -4,8 +4,6 @@ A *boot* is one run of a node's process. The *storage revision* is a counter in 
 decreases, unless the directory is replaced by an older copy. The handshake frame, or *hello*, carries both.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.cases.common.steps import expect_hello_refused

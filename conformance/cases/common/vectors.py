@@ -1,7 +1,5 @@
 """Steps that send golden vectors, the recorded frames in `spec/vectors`, to the node under test."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from conformance.harness.env import CaseEnv

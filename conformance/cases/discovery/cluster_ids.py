@@ -3,8 +3,6 @@
 See PEER-20, MEMBERS-15 and HELLO-12.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance.case import Harm, case

@@ -1,7 +1,5 @@
 """Cases for who gets into a cluster, and for when a new server forms none (HELLO-19, HELLO-20, FORM-16)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Cases in which real nodes discover each other: late seeds, changed ports and seed chains (PEER-*)."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from conformance.case import Harm, Layer, case

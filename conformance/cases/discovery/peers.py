@@ -1,7 +1,5 @@
 """Cases for discovery: seeds, peer lists and addresses, and the use of connections (PEER-1 … PEER-9)."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The case for a returning peer, whose hello cancels the redial backoff (PEER-19)."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Final

@@ -1,7 +1,5 @@
 """Cases for detecting a stale data directory, such as a restored backup (HELLO-10, HELLO-11, LEADER-10)."""
 
-from __future__ import annotations
-
 from conformance._protocol import BOOTS_MAX
 from conformance.case import Harm, case
 from conformance.cases.common.stale_directories import (

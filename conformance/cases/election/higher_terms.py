@@ -1,7 +1,5 @@
 """The case for what a server gives up when it adopts a higher term, in each role and from each message."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from enum import StrEnum

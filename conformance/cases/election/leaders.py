@@ -1,7 +1,5 @@
 """Cases that check that elections and heartbeats do not depend on the wall clock (ELECT-4)."""
 
-from __future__ import annotations
-
 import mmap
 import sys
 from pathlib import Path

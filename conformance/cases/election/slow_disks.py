@@ -1,7 +1,5 @@
 """Cases for elections on a node whose disk is slow."""
 
-from __future__ import annotations
-
 from conformance.case import Harm, Layer, case
 from conformance.cases.common.slow_disks import STRACE, delayed_syncs, slow_disk
 from conformance.cases.common.steps import follow_n2, start_eager_follower

@@ -1,7 +1,5 @@
 """Cases for framing: lengths, limits, fragmentation, unknown types and errors (FRAME-1 … ERROR-3)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

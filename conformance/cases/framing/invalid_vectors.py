@@ -1,7 +1,5 @@
 """Cases that send invalid golden vectors to a live node, which must ignore them or close the connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

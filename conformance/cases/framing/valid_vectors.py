@@ -1,7 +1,5 @@
 """Cases that send the valid golden vectors to a live node: it must accept them and answer correctly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

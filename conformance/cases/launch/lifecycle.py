@@ -1,7 +1,5 @@
 """Cases for node startup and shutdown: settings, output, signals and exit status (LAUNCH-1 … LAUNCH-6)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

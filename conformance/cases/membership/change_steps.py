@@ -1,7 +1,5 @@
 """Cases for each step that a leader takes during a membership change."""
 
-from __future__ import annotations
-
 from conformance.case import Harm, case
 from conformance.cases.common.membership import ALL_ENTRIES, expect_no_commit, wait_for_leader_commit
 from conformance.cases.common.stale_directories import disconnect

@@ -1,7 +1,5 @@
 """Cases for leadership transfer (TRANSFER-*)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance.case import Harm, case

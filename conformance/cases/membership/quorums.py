@@ -5,8 +5,6 @@ would be a quorum only in another one. The right servers answer last, so that a 
 and not a timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from conformance.case import case

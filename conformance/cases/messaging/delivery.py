@@ -1,7 +1,5 @@
 """Cases for messages, asks and lookups of actors (MSG-1 … MSG-12)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance._protocol import FRAME_BYTES_MAX

@@ -1,7 +1,5 @@
 """Cases for tables, the values that travel by columns, and for their announcement (VALUE-14, VALUE-15)."""
 
-from __future__ import annotations
-
 import datetime
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, EXT_SHARED, EXT_TABLE

@@ -1,7 +1,5 @@
 """Cases that check that a node echoes every recorded test value (golden vector) unchanged (VALUE-1)."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

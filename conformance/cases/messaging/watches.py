@@ -1,7 +1,5 @@
 """Cases for `$actors`, through which nodes watch and find actors on each other (WATCH-1)."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from conformance.case import Harm, case

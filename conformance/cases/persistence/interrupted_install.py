@@ -1,7 +1,5 @@
 """A case that cuts the power at every step of installing a snapshot over a conflicting log (SNAP-14)."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Final

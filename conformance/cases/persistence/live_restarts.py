@@ -1,7 +1,5 @@
 """Cases for live clusters whose nodes must keep their state across restarts."""
 
-from __future__ import annotations
-
 from conformance.case import Harm, Layer, case
 from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.env import CaseEnv

@@ -1,7 +1,5 @@
 """Cases for the state that a node must persist to detect stale data directories (HELLO-10, HELLO-11)."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import pairwise
 from pathlib import Path

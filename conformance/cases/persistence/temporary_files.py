@@ -1,7 +1,5 @@
 """The case for temporary files left by a crash, which must not prevent startup (PERSIST-5)."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path

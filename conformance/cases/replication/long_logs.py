@@ -1,7 +1,5 @@
 """Conformance cases for long logs and large entries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

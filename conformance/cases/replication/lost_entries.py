@@ -1,7 +1,5 @@
 """Cases for a leader whose follower has lost entries that it acknowledged (LEADER-7, LEADER-10)."""
 
-from __future__ import annotations
-
 from conformance.case import Harm, case
 from conformance.cases.common.leaders import requests_until_stored
 from conformance.cases.common.membership import expect_uncommitted, wait_for_leader_commit

@@ -3,8 +3,6 @@
 The suite acts as the previous leader and writes the feed's state.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Cases for serving clients, which send `light: true` in their hello (CLIENT-3, CLIENT-4)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from conformance.case import Harm, case

@@ -1,7 +1,5 @@
 """Cases for the headers and sessions of the application's commands, on a node that advertises them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from conformance.case import case

@@ -1,7 +1,5 @@
 """Cases for application errors and idempotency keys (VALUE-9, SESSION-10)."""
 
-from __future__ import annotations
-
 from conformance.case import Harm, case
 from conformance.cases.common.sessions import (
     CAPS,

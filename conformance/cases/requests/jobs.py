@@ -3,8 +3,6 @@
 The suite acts as the previous leader to write a queue, and then as a worker.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """Cases for leases (LEASE-*)."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

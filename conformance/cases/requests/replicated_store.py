@@ -3,8 +3,6 @@
 In most of them the suite acts as the leader and writes the batches.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Cases for client sessions and their request frames (SESSION-*)."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from conformance.case import Harm, case

@@ -1,7 +1,5 @@
 """Fuzzing cases: randomly corrupted frames have no effect and do not crash the node (X-11, X-13)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Cases for hostile and broken peers: random bytes, deep nesting, huge sizes and connection floods."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, Final

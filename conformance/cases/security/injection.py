@@ -1,7 +1,5 @@
 """Security cases: peers cannot run code, create files or forge log lines, and logs hold no secrets (T-*)."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

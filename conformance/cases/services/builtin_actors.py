@@ -1,7 +1,5 @@
 """Cases for the test actors `$kv`, `$echo` and `$sleep`, and for the log entries of `$kv` (KV-*)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Cases for introspection: the answers of `$raft` (KV-3), and digests and snapshots of `$kv` (KV-4, KV-5)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any, Final

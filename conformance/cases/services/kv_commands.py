@@ -1,7 +1,5 @@
 """Cases for `$kv` commands: the results of cas, incr and append (KV-6), and undecodable commands (KV-4)."""
 
-from __future__ import annotations
-
 from typing import Any
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """The case that checks that a node exits when an unsupported store format is activated (FORMAT-3)."""
 
-from __future__ import annotations
-
 from conformance.case import case
 from conformance.cases.common.replicated_store import batch_entry
 from conformance.cases.common.sessions import CAPS

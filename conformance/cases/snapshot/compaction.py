@@ -1,7 +1,5 @@
 """Cases for log compaction: what a node still knows afterwards, and how its followers catch up (Raft §7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from zlib import crc32

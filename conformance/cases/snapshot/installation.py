@@ -1,7 +1,5 @@
 """Cases for snapshots that a follower receives and installs (Raft §7, Figure 13)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from conformance._protocol import CHUNK_BYTES_MAX

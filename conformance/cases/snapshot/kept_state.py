@@ -3,8 +3,6 @@
 Every snapshot here holds the true state of the log that it covers, as that of a correct leader does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

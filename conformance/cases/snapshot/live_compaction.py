@@ -1,7 +1,5 @@
 """Cases for log compaction and large snapshots in live clusters."""
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance._protocol import (

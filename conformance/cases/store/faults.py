@@ -4,8 +4,6 @@ An adapter does not have to identify the leader, so each fault is applied to eve
 `mixed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from conformance.case import CaseFunction, Harm, Layer, case

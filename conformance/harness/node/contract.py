@@ -1,7 +1,5 @@
 """The launch contract: how the suite configures a node, and what the node prints (LAUNCH-1, LAUNCH-2)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

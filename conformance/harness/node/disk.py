@@ -1,7 +1,5 @@
 """Attaches strace to a node, simulates a full disk with a small tmpfs, and damages files."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -13,7 +13,7 @@ The descriptor SOCKET carries messages of a kind and a number, and one node runs
 4. The server sends ENDED and the node's exit status. The exchange can then repeat from step 2.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # before Python 3.14, annotations are evaluated at once
 
 import gc
 import json

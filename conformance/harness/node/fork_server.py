@@ -4,8 +4,6 @@ Imports take most of the CPU time of a short case. The server is a subprocess th
 Each node is a fork of it, with its own session, streams and environment, and runs the whole program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

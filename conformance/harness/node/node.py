@@ -1,7 +1,5 @@
 """A node under test, which can be killed and started again on the same data directory."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Mapping, Sequence
 from pathlib import Path

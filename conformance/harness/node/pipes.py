@@ -4,8 +4,6 @@ With its own pipes, asyncio reports that a process has exited only after every d
 A node that leaked a child would therefore hang the suite.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

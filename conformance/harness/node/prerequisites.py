@@ -1,7 +1,5 @@
 """Checks for the programs and permissions that cases need. A case is INCOMPLETE if one is missing."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Starts a node's process, waits for its READY line, and stops its process group."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

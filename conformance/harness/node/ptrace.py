@@ -6,8 +6,6 @@ sibling of the node. A process can make an exception for another process and tha
 inherit it. See Documentation/admin-guide/LSM/Yama.rst in the Linux sources.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

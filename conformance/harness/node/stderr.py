@@ -3,8 +3,6 @@
 The last lines are not enough, because most languages print the error first and the backtrace after it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

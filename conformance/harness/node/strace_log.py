@@ -1,7 +1,5 @@
 """Parses the logs that `strace -f -y` writes. Positions in a log are byte offsets, which order its events."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

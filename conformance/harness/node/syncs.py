@@ -8,8 +8,6 @@ writes to the data directory, and tells from the log which of them were syncs. I
 for each write, that shows only when it is too late to delay the write, and the case has to start again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The clients apply these checks to every answer, so that cases can use its fields without checking them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType
 from typing import Any, Final, TypeGuard

@@ -1,7 +1,5 @@
 """A simulated client, which connects to a node as a non-member and sends requests to its actors."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

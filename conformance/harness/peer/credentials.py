@@ -1,7 +1,5 @@
 """Loads the test certificates of `conformance/certificates` for peers and nodes."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass
 from pathlib import Path

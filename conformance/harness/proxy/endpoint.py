@@ -1,7 +1,5 @@
 """One of the two sockets of a proxied connection, which distinguishes a FIN from a RST."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

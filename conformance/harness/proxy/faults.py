@@ -5,8 +5,6 @@ This module only decides: it does not wait, write or use sockets. All randomness
 what happens to the frames from n1 to n2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random

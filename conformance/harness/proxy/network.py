@@ -1,7 +1,5 @@
 """The proxy network of one cluster: one relay for each node, and the active faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """The proxy's send queue for one socket, which writes bytes in order at their planned time and rate."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

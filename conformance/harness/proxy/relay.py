@@ -3,8 +3,6 @@
 Without faults it changes nothing: it forwards bytes, FIN, RST and half-closed connections as they are.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance.harness.connection import dial_arguments, split_address, stop_listening

@@ -6,8 +6,6 @@ a `Plan` decides. Faults come and go during a connection: `Direction._decided_by
 stream up to which the decision has been made.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """A workload client for the dictionary `$kv`, which finds the leader and records only certain outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

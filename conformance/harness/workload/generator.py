@@ -1,7 +1,5 @@
 """A random workload for `$kv`, with little enough concurrency to check its history for linearizability."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

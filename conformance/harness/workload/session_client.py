@@ -1,7 +1,5 @@
 """A client that gets exactly-once increments by retrying within a session (SESSION-2, KV-9)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

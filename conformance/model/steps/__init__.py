@@ -1,7 +1,5 @@
 """The registry of the kinds of step that a plan can contain."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 

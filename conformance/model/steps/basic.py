@@ -3,8 +3,6 @@
 None of these steps requires a reaction. The model then judges whatever the node does.
 """
 
-from __future__ import annotations
-
 from conformance.model.basics import common_prefix
 from conformance.model.plan import Choices
 from conformance.model.steps import campaigning, following

@@ -4,8 +4,6 @@ A wrong snapshot does no harm until someone restores it. Each situation therefor
 has it send the snapshot to a follower, which compares it with the model's state at the snapshot's index.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from conformance.harness.peer.peer import Peer

@@ -3,8 +3,6 @@
 Most run twice: once to check the node's memory, and once to check its disk after a restart.
 """
 
-from __future__ import annotations
-
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log
 from conformance.model.cluster_history import LeaderTerm

@@ -1,7 +1,5 @@
 """Situations that tempt the node to count a response for more than it says (Figure 2)."""
 
-from __future__ import annotations
-
 import time
 
 from conformance.model.basics import configuration, is_quorum, term_at

@@ -1,7 +1,5 @@
 """Situations in which a request arrives while the node may still be busy with an earlier one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

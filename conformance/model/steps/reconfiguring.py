@@ -6,8 +6,6 @@ proof. If the right quorum answered first, the same node would at most keep the 
 A group of servers is written as a string: "n" is the node, and "a" to "d" are the peers.
 """
 
-from __future__ import annotations
-
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import common_prefix, configuration, is_quorum
 from conformance.model.cluster_history import LeaderTerm

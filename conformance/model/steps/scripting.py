@@ -1,7 +1,5 @@
 """The parts of situations: chosen leaders and entries, and checks of what the node has kept."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from conformance.harness.peer.peer import Peer

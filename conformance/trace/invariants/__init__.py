@@ -37,8 +37,6 @@ after the mark. The Raft messages that this process sends after the mark therefo
 earlier promises, and those of its next process, still bind the node.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

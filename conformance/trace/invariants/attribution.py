@@ -10,8 +10,6 @@ Nothing else is known about time. Two frames that one sender wrote on two connec
 other order.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Reconstructs the cluster state that all invariants share: leaders, configurations and commit indexes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from conformance.trace.invariants.attribution import SUITE, Attribution, Observed, Party

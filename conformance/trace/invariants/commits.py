@@ -1,7 +1,5 @@
 """Checks W6 and W10: commits are backed by a majority, and commit and match indexes stay within bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

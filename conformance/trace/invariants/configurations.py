@@ -1,7 +1,5 @@
 """Tracks the configurations that a server may be using, and computes quorums (MEMBERS-2, MEMBERS-3)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 `Frames` (invariant W12) checks that each network frame is encoded as the protocol specifies.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Checks W1, W2 and W3: each term has one elected leader and one vote per server, and terms never fall."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field

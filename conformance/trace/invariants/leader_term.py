@@ -3,8 +3,6 @@
 A leader only appends, so all these observations must be consistent with each other.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks W4, W5 and W7: logs match, leaders only append, and leaders have all committed entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The violation type and the memory limits shared by all invariants."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 VOTES_MAX = 20_000

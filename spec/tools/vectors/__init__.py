@@ -3,8 +3,6 @@
 Nothing here uses the library or a msgpack package, so that none of their bugs can hide in the golden bytes.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

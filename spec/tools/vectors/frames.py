@@ -1,7 +1,5 @@
 """Vectors for the frame itself (layout, partial arrival, size limit) and for PING, ERROR and lookups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.msgpack_encoder import (

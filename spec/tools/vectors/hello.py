@@ -1,7 +1,5 @@
 """Vectors for PEER_LIST: hellos and peer lists."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.msgpack_encoder import Plain, array, fields, packed

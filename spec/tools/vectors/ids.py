@@ -1,7 +1,5 @@
 """Vectors for fingerprints, and for the ids of timers, sent messages and jobs (JOB-2)."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any, NamedTuple
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Invalid vectors: every payload field omitted in turn, and given each wrong type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

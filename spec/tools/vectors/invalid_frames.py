@@ -1,7 +1,5 @@
 """Invalid vectors: broken frames, payloads that are not msgpack, and wrong first frames."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.frames import PING

@@ -1,7 +1,5 @@
 """Invalid vectors: payloads whose fields contradict each other, and user values that cannot be decoded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.hello import CLUSTER

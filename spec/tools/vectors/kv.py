@@ -1,7 +1,5 @@
 """Vectors for the `$kv` service: commands with their results, snapshots and digests (KV-4 to KV-6)."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Vectors for ACTOR_MSG, ASK_REQ, ASK_RES, CONTEXT, REQUESTS and RESPONSES."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.ids import record

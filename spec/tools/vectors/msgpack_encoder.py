@@ -4,8 +4,6 @@ A plain Python value stands for its shortest format, and a list or tuple for an 
 format: the number of bytes of the integer or the length.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

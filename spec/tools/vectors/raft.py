@@ -1,7 +1,5 @@
 """Vectors for the Raft messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.hello import CLUSTER

@@ -1,7 +1,5 @@
 """Vectors for replicated actors: logs and their resulting snapshots, table keys, ids, and invalid data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.ids import IDS, JOB_ID, JOB_TEXT, record

@@ -1,7 +1,5 @@
 """The vector for the sessions of commands: a log with headers, and the sessions in the snapshot after it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from spec.tools.vectors.msgpack_encoder import Plain, encode, fields, packed

@@ -1,7 +1,5 @@
 """Vectors for nodes that announce `tables`: values by columns, and optional fields in messages."""
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Any
 

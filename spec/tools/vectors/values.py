@@ -1,7 +1,5 @@
 """Vectors for user values: each type, with its limits, as the payload of an ACTOR_MSG."""
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Any
 

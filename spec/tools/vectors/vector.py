@@ -1,7 +1,5 @@
 """`Group`, a file of golden vectors, and the functions that build one vector."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

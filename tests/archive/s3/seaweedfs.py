@@ -1,7 +1,5 @@
 """Runs SeaweedFS, a real S3 server, on the loopback interface."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

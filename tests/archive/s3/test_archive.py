@@ -1,7 +1,5 @@
 """End-to-end tests of continuous backup and restore, against a real S3 server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

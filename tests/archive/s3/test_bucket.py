@@ -3,8 +3,6 @@
 Most of the tests come from `test_bucket_contract.py`, which runs them on a directory.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

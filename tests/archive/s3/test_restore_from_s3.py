@@ -1,7 +1,5 @@
 """Tests `casty restore` and `casty backup verify` against a real S3 server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

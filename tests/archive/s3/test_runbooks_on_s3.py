@@ -1,7 +1,5 @@
 """Runs the manual's step-by-step restore procedures against a real S3 server, also with read-only access."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ Each situation is a function that brings about its state in virtual time, and th
 targets, on their own event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """The table of public calls. To cover a new method or property, add a row to the list of its class."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Iterator, Mapping

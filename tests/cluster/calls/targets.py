@@ -1,7 +1,5 @@
 """The systems, refs and contexts on which the tests make the table's calls."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A loop that repeats a call without sleeping lets other tasks run, whatever state the system is in."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

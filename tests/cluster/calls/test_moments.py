@@ -1,7 +1,5 @@
 """Every call has a defined outcome at every moment of a node's life, and the actor that makes it survives."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The table has a row for every public method and property, so that no new call escapes the three rules."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from typing import Any

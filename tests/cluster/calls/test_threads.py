@@ -1,7 +1,5 @@
 """In another thread, every call either works or raises RuntimeError with advice and has no effect."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

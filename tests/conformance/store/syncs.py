@@ -3,8 +3,6 @@
 It must run in a sandbox.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

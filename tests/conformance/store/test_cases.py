@@ -1,7 +1,5 @@
 """Each `store` case detects its bug in a toy store, and adapter errors are never blamed on the store."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """A simulated power cut keeps exactly the synced data, and the seccomp filter works on both architectures."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import struct

@@ -1,7 +1,5 @@
 """The summary of a failed history distinguishes lost writes from stale reads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

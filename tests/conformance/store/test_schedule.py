@@ -1,7 +1,5 @@
 """Fault schedules of `mixed` are deterministic, cover every fault and round-trip through text."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -3,8 +3,6 @@
 Each command line argument except the last enables one deliberate fault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`Books` compares what the customers and the providers recorded with the shop's own state. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import astuple, dataclass, field

@@ -1,7 +1,5 @@
 """Helpers that deploy a schema change from the manual to the `shop` example in embedded mode, and undo it."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections.abc import AsyncIterator, Callable

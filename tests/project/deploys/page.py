@@ -1,7 +1,5 @@
 """Reads the claims in the tables of schema changes, and the code on the same page."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal, NamedTuple
 

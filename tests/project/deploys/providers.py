@@ -1,7 +1,5 @@
 """A fake payment provider and parcel carrier for the `shop` example, which record each payment and parcel."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Versions of the shop for each row of the schema change table, identified by its first column."""
 
-from __future__ import annotations
-
 import textwrap
 from dataclasses import dataclass
 from typing import Final

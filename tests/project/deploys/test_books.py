@@ -1,7 +1,5 @@
 """Tests of the audit of the shop's books."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import astuple, replace

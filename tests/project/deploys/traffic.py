@@ -1,7 +1,5 @@
 """`Traffic` simulates the shop's customers and providers during deploys. Any failed call fails the test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress

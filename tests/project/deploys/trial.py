@@ -1,7 +1,5 @@
 """`try_row` deploys one row of the schema change table under traffic, and rolls it back."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """`Version`: the source files of the shop after some edits. One process can run several versions at once."""
 
-from __future__ import annotations
-
 import builtins
 import re
 import sys

@@ -1,7 +1,5 @@
 """Application errors are reported to the caller while the other nodes keep running."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`Applier` against a model: the store, the callback's state and each snapshot must match a log prefix."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections import Counter

@@ -3,8 +3,6 @@
 The callbacks are those that apply a log entry, take a snapshot or restore one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Snapshots in chunks: no node holds a whole snapshot in memory (ACTOR-36)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

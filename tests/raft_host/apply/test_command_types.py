@@ -1,7 +1,5 @@
 """An ill-typed command is refused in its caller, and one that a changed class no longer fits halts the log."""
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import MutableSequence, Sequence

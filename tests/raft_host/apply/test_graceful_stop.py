@@ -1,7 +1,5 @@
 """Tests that a graceful shutdown loses no command, although the apply callback may use actors that stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

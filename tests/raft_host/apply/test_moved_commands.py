@@ -1,7 +1,5 @@
 """[VALUE-11] A command's class may move, but is never read as another class that only shares its name."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import astuple, make_dataclass
 from enum import Enum

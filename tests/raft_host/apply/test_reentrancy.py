@@ -1,7 +1,5 @@
 """Deadlocks: an apply callback waits for itself, or for a task or an actor that waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

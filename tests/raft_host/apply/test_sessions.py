@@ -1,7 +1,5 @@
 """The sessions and idempotency keys of `execute`: their headers, their limits, and how they survive."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

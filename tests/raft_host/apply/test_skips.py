@@ -1,7 +1,5 @@
 """Entries that no member can read: appends refuse them, and `skip_entries` leaves them out."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Command and snapshot encodings, and the user-supplied functions involved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Applier`: snapshots are taken between two commands, and restored before later ones."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """`encode_state` and `decode_state` give the apply callback's snapshots the rules of replicated state."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import enum

@@ -1,7 +1,5 @@
 """The store does not wait for the apply callback (ACTOR-74): full nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

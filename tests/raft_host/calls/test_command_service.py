@@ -1,7 +1,5 @@
 """Who may use `$commands`, and what it does with malformed requests (EXECUTE-6)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, closing
 

@@ -1,7 +1,5 @@
 """`commands` follows the accepted commands without gaps, and says so when it cannot (EXECUTE-7)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """`execute` applies a command once, and returns its result or raises its rejection."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

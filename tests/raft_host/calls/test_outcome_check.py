@@ -1,7 +1,5 @@
 """When `append_command` and `create_snapshot` wait for the voters to confirm outcomes (COMMIT-11)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The index of a linearizable read, on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

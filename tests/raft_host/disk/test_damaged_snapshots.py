@@ -1,7 +1,5 @@
 """A server replaces a snapshot whose data on the disk is damaged."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A disk error stops Raft on that node and fails all in-flight calls."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Members write file format 8 from the first `execute` or version on, and format 7 until then (STORE-35)."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 

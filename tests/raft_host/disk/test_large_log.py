@@ -1,7 +1,5 @@
 """When the log outgrows its memory budget, nodes read old entries from disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

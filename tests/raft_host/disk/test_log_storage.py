@@ -1,7 +1,5 @@
 """`close_storage`: a node with a hung disk still shuts down on time, and storage closes later."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

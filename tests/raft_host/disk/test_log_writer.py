@@ -1,7 +1,5 @@
 """`LogWriter`, which makes writes durable in a thread of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

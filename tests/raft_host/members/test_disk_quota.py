@@ -1,7 +1,5 @@
 """Full or slow disks: nodes stay up, rejected commands have no effect, and the cluster recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Which leader a non-member node follows, although it takes no part in Raft."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty.base import _protocol as p

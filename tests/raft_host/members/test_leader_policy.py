@@ -1,7 +1,5 @@
 """Leader selection when members differ in application version or disk condition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Formation: which nodes become members, and how many the cluster needs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

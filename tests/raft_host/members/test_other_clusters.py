@@ -1,7 +1,5 @@
 """A connected server joins another cluster of the same name."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

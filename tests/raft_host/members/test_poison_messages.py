@@ -1,7 +1,5 @@
 """The rules that decide whether a crash quarantines a message (spec REPLICA-17)."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import sys

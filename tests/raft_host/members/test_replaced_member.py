@@ -1,7 +1,5 @@
 """A member returns after another process has taken its node id."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

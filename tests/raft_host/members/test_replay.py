@@ -1,7 +1,5 @@
 """Leader selection while members replay their logs or restore their snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

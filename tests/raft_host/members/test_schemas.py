@@ -1,7 +1,5 @@
 """`MemberSchemas` and `Schema`, without nodes."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Whole nodes on links that have long round trips, or that need seconds for one command."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

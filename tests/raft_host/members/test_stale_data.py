@@ -1,7 +1,5 @@
 """`StaleDataDetector`: which peer reports reveal a stale data directory (HELLO-11)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.base._protocol import BOOTS_MAX

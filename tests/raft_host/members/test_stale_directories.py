@@ -1,7 +1,5 @@
 """A node that starts from a stale data directory is refused and logs why."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 Each version is represented by its own class, and these classes share one name on the wire.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Mapping

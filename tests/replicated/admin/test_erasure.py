@@ -1,7 +1,5 @@
 """Erasure: deleted data leaves the store and the files of all members."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """The age of the outbox is measured with a bounded amount of reading."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty.base.sorted_map import SortedMap

@@ -1,7 +1,5 @@
 """`SortedMap` and `Table` against a dict, with random operations."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stored table keys are checked against the declared key type."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, NewType
 
 import pytest

@@ -1,7 +1,5 @@
 """The change feed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ every process has sent the class before. Each cell has its own class in its own 
 share a cluster without sharing their history.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextvars import ContextVar
 from dataclasses import dataclass, field

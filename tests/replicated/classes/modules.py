@@ -1,7 +1,5 @@
 """Creates the modules of an application from source code."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 from typing import Any

@@ -1,7 +1,5 @@
 """Every kind of class goes through every carrier, and whatever is stored is read again by new processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing, suppress

@@ -1,7 +1,5 @@
 """Moved classes beside imported classes of the same name, and stored classes that a member cannot use."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

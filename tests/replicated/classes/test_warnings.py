@@ -1,7 +1,5 @@
 """A class that the application should have registered causes an error or a warning, and never a second run."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, make_dataclass
 from typing import Any

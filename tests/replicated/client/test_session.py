@@ -1,7 +1,5 @@
 """Calls in a session take effect exactly once and in order, and errors report the outcome accurately."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

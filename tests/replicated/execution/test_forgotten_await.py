@@ -1,7 +1,5 @@
 """A coroutine that `receive` never awaits fails the message, and remains a warning everywhere else."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

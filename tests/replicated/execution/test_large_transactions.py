@@ -1,7 +1,5 @@
 """The cost of a transaction follows the rows that it touches. Costs are counted, not timed."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterator

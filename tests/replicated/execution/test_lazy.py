@@ -1,7 +1,5 @@
 """Attributes are decoded on first use, without user code ever seeing a partial state."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from contextlib import suppress

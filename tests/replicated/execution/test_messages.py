@@ -1,7 +1,5 @@
 """One message to a replicated actor: its state, its tables and its sends."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 This matters because a transaction's time limit does not interrupt Casty's own code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """A query that changes its actor's state fails, and one that only reads does not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A replicated actor must reply to a request whose reply type excludes None (ACTOR-41)."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Hashable
 from dataclasses import dataclass

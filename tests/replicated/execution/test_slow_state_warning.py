@@ -1,7 +1,5 @@
 """The warning for attributes that take long to save."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

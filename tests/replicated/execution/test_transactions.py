@@ -1,7 +1,5 @@
 """Transactions over several actors, their errors, and idempotency keys."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from copy import deepcopy

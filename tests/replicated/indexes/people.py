@@ -1,7 +1,5 @@
 """An actor type in several application versions, with and without indexes, and helpers to deploy them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

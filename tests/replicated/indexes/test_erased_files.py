@@ -1,7 +1,5 @@
 """`casty erase` removes the values of secondary indexes from the real files of every member."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

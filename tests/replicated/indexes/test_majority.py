@@ -1,7 +1,5 @@
 """Indexes follow the majority of the voters while members run different versions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

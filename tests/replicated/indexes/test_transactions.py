@@ -1,7 +1,5 @@
 """Writing to and reading from secondary indexes whose builds have finished."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

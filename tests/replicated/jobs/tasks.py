@@ -1,7 +1,5 @@
 """A job class and its actor, shared by the tests of keys, heartbeats and progress."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

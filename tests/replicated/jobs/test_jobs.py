@@ -1,7 +1,5 @@
 """Jobs and their workers."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Job keys, their concurrency limit, and the rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 

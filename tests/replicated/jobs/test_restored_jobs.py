@@ -1,7 +1,5 @@
 """Jobs after the restore of a backup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Full disks: the leader admits a transaction by the bytes that it adds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """The store's memory quota, on members that cannot page."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

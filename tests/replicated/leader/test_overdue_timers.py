@@ -1,7 +1,5 @@
 """No message or query sees a state that an overdue timer should have ended."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader: its batches, the answers that wait for them, and their limits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Sessions on the leader: each message takes effect once, even if a client retries or skips requests."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from random import Random

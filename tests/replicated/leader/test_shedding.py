@@ -1,7 +1,5 @@
 """Load shedding (ACTOR-99, SESSION-11), with a leader whose work takes virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The timers of replicated actors."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The built-in actor of a lease and its expiry, as a client in any language sees them."""
 
-from __future__ import annotations
-
 import asyncio
 from enum import IntEnum
 from typing import Any

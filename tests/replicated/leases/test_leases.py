@@ -1,7 +1,5 @@
 """Leases as their users see them (guarantees.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import runpy

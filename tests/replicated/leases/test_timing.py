@@ -1,7 +1,5 @@
 """The safety argument of `casty.replicated.leases.timing`, tested with random clocks, delays and pauses."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The frames of requests and responses, as a hostile client may send them."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from typing import Any

@@ -1,7 +1,5 @@
 """Observers: queries that are answered again after each change of their actor."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The scheduler starves no kind of work and no source, and keeps the event loop responsive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A read barrier is the step in which a member makes sure that it has applied every committed write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

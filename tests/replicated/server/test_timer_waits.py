@@ -1,7 +1,5 @@
 """A query waits for the due timers of the actors that it reads."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """The block cache keeps hot blocks during a scan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from casty.replicated.store.block_cache import BlockCache

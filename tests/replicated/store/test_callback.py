@@ -1,7 +1,5 @@
 """The store next to the apply callback: one log, and two applied indexes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

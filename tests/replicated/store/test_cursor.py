@@ -1,7 +1,5 @@
 """A cursor follows a store that changes while it is scanned."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from casty.replicated.store import cursor

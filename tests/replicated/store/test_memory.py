@@ -1,7 +1,5 @@
 """A store at its memory limit waits for a snapshot, but only if one can be expected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Any

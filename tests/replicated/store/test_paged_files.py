@@ -1,7 +1,5 @@
 """The files of a paged member: erasure, background scans and full disks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

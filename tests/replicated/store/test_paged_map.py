@@ -1,7 +1,5 @@
 """A `PagedMap` behaves like a `SortedMap`, through copies, drafts and rewrites of its file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import NoReturn

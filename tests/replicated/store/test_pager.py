@@ -1,7 +1,5 @@
 """Members whose store is larger than their memory limit."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable

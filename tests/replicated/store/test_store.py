@@ -1,7 +1,5 @@
 """The store, its batches and snapshots, and the leader's pending state, compared with a dict."""
 
-from __future__ import annotations
-
 import tracemalloc
 from random import Random
 

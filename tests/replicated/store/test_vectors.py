@@ -1,7 +1,5 @@
 """The golden vectors for replicated actors, run against the store and the dictionary of `casty node`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The file in which a data directory remembers the last version that passed the compatibility check."""
 
-from __future__ import annotations
-
 import errno
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every start compares the index entries, because a method may depend on more than its own code."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Classes that move or change types while the store and old clients still use the previous version."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import make_dataclass

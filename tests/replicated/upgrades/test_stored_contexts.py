@@ -1,7 +1,5 @@
 """A deploy that changes the class of a context variable, whose values are stored with timers and jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from contextvars import ContextVar

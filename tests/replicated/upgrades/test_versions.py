@@ -1,7 +1,5 @@
 """Upgrading a replicated actor class: schema changes and mixed-version clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict, deque, namedtuple
 from collections.abc import Callable

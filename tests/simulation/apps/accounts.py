@@ -3,8 +3,6 @@
 Each call of `receive` is recorded as a `Run`, which `BankModel` checks if its transaction commits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass, replace

@@ -3,8 +3,6 @@
 Each of them reports what it does to the `World`, which checks it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

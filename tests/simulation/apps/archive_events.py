@@ -1,7 +1,5 @@
 """Simulation events that disturb one cluster's continuous backup, and the checks that the backup keeps up."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Generator, Iterable

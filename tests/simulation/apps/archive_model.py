@@ -4,8 +4,6 @@ A chain is a full backup and the log segments that follow it. The owner is the o
 archive. The model knows the owner from the operator's actions, and not from the records in the bucket.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 to the archive, if necessary through the `take-over` command that its error message recommends.
 """
 
-from __future__ import annotations
-
 import math
 import re
 

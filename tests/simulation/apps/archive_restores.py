@@ -3,8 +3,6 @@
 Each must refuse, or produce exactly the state that the archived cluster had at the requested point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

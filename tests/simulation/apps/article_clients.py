@@ -1,7 +1,5 @@
 """Simulated clients that edit `Article` actors and check their indexes, and an operator who repairs them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from random import Random

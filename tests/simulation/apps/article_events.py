@@ -1,7 +1,5 @@
 """Simulation events that drop and build the indexes of `Article` actors, and the checks that builds finish."""
 
-from __future__ import annotations
-
 import math
 from contextlib import aclosing
 from functools import partial

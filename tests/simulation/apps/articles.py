@@ -4,8 +4,6 @@ The set of article keys is fixed. Within one transaction, the librarian can ther
 state, and compute what each index must contain without using any of Casty's index code.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass

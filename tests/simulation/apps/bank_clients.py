@@ -1,7 +1,5 @@
 """Calls that clients make to the accounts, each of which checks its outcome against the `BankModel`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A committed batch is skipped only if an earlier batch of the same leader was los
 chance, so `conflicts` and `refused_batch` provoke it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

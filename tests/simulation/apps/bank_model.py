@@ -5,8 +5,6 @@ a batch is applied, the model replays its runs in order, and checks each against
 outbox, timers, idempotency keys and jobs.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque

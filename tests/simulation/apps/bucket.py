@@ -1,7 +1,5 @@
 """Simulated object storage, whose requests can be slow, hang, fail, or succeed and still report a failure."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Ordinary actors whose handlers take CPU time, on the node that must keep sending heartbeats (ACTOR-4)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from casty import Actor, Context

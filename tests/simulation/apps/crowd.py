@@ -1,7 +1,5 @@
 """A replicated actor for generating load and filling disks. Its work consumes virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

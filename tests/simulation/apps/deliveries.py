@@ -5,8 +5,6 @@ returned. The model can therefore check order and limits under any fault without
 lost: a lost attempt may overlap the key's next job only if another attempt of its job has succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Generator

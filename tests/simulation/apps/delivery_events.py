@@ -1,7 +1,5 @@
 """Events that exercise job keys, limits, heartbeats and progress. `deliveries` checks every attempt."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator
 from contextlib import aclosing, contextmanager

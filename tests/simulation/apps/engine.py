@@ -1,7 +1,5 @@
 """Instrument a node's transaction engine to report to the reference model and inject rare faults."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

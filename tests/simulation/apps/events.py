@@ -3,8 +3,6 @@
 Faults may occur during an event until it calls `require_service`. Each event leaves a cluster that can heal.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import re

@@ -1,7 +1,5 @@
 """Change feed consumers, which maintain a shared copy of the accounts as if in an external database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The committed log of each cluster in a simulation, and the state that every prefix of it produces."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import NamedTuple

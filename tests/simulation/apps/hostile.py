@@ -1,7 +1,5 @@
 """`Hostile`: a replicated actor whose handlers loop, run slowly or crash the process."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from dataclasses import dataclass

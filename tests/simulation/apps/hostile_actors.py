@@ -1,7 +1,5 @@
 """Events in which a replicated actor misbehaves (ACTOR-85, ACTOR-86, ACTOR-91). They run without faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ The client runs on its own machine, writes raw frames to the leader and never re
 lowered so that little data is needed to reach them. Roles are not exercised, because the simulation has no TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Generator

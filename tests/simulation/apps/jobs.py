@@ -1,7 +1,5 @@
 """`Jobs`: a reference model of the accounts' jobs, and workers that produce every possible outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ The bound does not grow with the load, except that timers fire in deadline order
 additional client, so the workloads on the other nodes keep running their own checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Events in which clients reach a different cluster, which may or may not be the successor of theirs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

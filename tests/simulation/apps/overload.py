@@ -1,7 +1,5 @@
 """Open-loop clients, which keep calling at a fixed rate however slowly the cluster answers (ACTOR-99)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Events for stores that read from their snapshots: growth, crashes and damage (ACTOR-104, ACTOR-105)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

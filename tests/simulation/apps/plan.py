@@ -1,7 +1,5 @@
 """The scenario generated from a seed: cluster configuration, workload and events."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from random import Random

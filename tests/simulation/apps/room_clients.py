@@ -1,7 +1,5 @@
 """The workload that calls and watches rooms, the simulation's distributed actors, from every node."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Scenarios that move rooms, the simulation's distributed actors, between hosts, and check progress."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """`Room`, a distributed actor, and the model that checks its instances and calls (ACTOR-109 to ACTOR-116)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

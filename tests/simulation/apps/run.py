@@ -1,7 +1,5 @@
 """Run the application simulation for one seed and report the result."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Collection

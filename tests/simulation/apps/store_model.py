@@ -1,7 +1,5 @@
 """Check a member's store, which may be paged, against a map that stays in memory (ACTOR-104)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty.base.sorted_map import SortedMap

@@ -1,7 +1,5 @@
 """The simulation of applications reaches its features, and repeats itself."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

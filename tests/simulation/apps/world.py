@@ -4,8 +4,6 @@ The methods of `World` that wait run outside any event loop. They advance virtua
 `ViolationError` as soon as a guarantee is violated, so an event is plain sequential code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The properties that the history of a run must have. Each check describes the violations that it finds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

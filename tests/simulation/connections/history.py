@@ -1,7 +1,5 @@
 """What happened in one run: the boots of the nodes, the faults and the calls."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import Literal

@@ -1,7 +1,5 @@
 """The internals of a node that this simulation reads."""
 
-from __future__ import annotations
-
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 

@@ -1,7 +1,5 @@
 """Record when a non-member does not follow the leader on which the members that it can reach agree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A server passes a barrier by naming a log index that is safe to read at, which m
 These clients only observe: a seed produces the same history with or without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Check that a leader's memory stays bounded however its peers behave (LEADER-12), and a sole member's log."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty.raft.log import Log

@@ -5,8 +5,6 @@ BUSY only if the request added nothing to the log. A leader may change the membe
 request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING

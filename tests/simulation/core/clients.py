@@ -1,7 +1,5 @@
 """Simulated clients, which propose unique commands and check the outcome of each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING

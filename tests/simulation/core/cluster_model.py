@@ -1,7 +1,5 @@
 """The checker's model of one cluster: the leader of each term, and the committed log."""
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import NamedTuple

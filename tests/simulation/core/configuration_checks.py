@@ -3,8 +3,6 @@
 Each step alone must keep the cluster safe, whatever the leader intends (spec MEMBERS-7 to MEMBERS-9).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty.raft.configuration import decode_configuration

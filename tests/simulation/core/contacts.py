@@ -1,7 +1,5 @@
 """One process's view of its peers: addresses, connections and request routing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Statistics of a simulation run, such as the numbers of faults, elections and commits."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from casty.raft.types import Members, ServerId

@@ -6,8 +6,6 @@ crash strikes before the sync. In that case, only the messages that the core rel
 sent.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import NamedTuple

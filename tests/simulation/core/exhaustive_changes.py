@@ -6,8 +6,6 @@ is cut. A few moves therefore cover complete elections and membership changes. S
 each step.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterator

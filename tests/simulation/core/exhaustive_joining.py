@@ -5,8 +5,6 @@ Every decision comes from `casty.network.joining`. The first election is a singl
 take no step, so a restart is a single step too, and the search needs no bounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import combinations, permutations

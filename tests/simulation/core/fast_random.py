@@ -1,7 +1,5 @@
 """A `Random` subclass with less call overhead, because each run draws thousands of numbers."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING, override
 

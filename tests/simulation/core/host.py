@@ -1,7 +1,5 @@
 """A simulated machine with a name, an unreliable clock, a disk and at most one process."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Safety checks that run after every step of every server: Figure 3 of the paper, and Casty's own rules."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 

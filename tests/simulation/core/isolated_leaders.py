@@ -3,8 +3,6 @@
 The leader must do both within three election timeouts, while the network is still partitioned.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from casty.raft.types import Configuration

@@ -5,8 +5,6 @@ them (APPEND-7). The fault requires that the remaining servers form a majority, 
 one request.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role

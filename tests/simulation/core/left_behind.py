@@ -5,8 +5,6 @@ it has a log, the leader is stopped permanently, so it must vote for a server th
 (MEMBERS-4).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

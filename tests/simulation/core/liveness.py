@@ -4,8 +4,6 @@ Whether progress is possible is derived from the disk contents alone, so that a 
 checker cannot be excused as an unrecoverable cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import permutations
 

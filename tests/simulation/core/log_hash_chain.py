@@ -4,8 +4,6 @@ A *link* is the hash of an entry and all entries before it, so two logs with the
 identical up to that index.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

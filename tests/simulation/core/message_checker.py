@@ -1,7 +1,5 @@
 """Check that the state behind each message is durable when it is sent (spec PERSIST-1 to PERSIST-3)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Fault injection, with a method for each of `plan.FAULTS`. Faults last until they expire or heal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING

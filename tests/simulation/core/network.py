@@ -9,8 +9,6 @@ If the plan limits the bandwidth, entries and snapshot chunks take time to trans
 connection wait behind them. Each connection then has a companion for out-of-band heartbeats (LEADER-14).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import ceil
 from random import Random

@@ -4,8 +4,6 @@ Swarm testing (Groce et al., ISSTA 2012): a run that leaves most kinds of faults
 finds what a run with a little of everything never reaches.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

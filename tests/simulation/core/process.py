@@ -1,7 +1,5 @@
 """A simulated server process: a thin I/O shell around the Raft core, in virtual time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from casty.raft.events import (

@@ -4,8 +4,6 @@ They ask every server that believes it is the leader, even if it is paused, isol
 server as well. In some seeds, each leader is also asked by another server that names itself as the reader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Run the Raft simulation for one seed and report the result."""
 
-from __future__ import annotations
-
 from tests.simulation import Outcome
 from tests.simulation.core.liveness import require_liveness
 from tests.simulation.core.plan import draw_plan

@@ -1,7 +1,5 @@
 """The virtual-time event queue. Times are whole milliseconds, and ties run in insertion order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 

@@ -1,7 +1,5 @@
 """Immutable server states for the exhaustive searches, with each transition computed once and cached."""
 
-from __future__ import annotations
-
 import pickle
 from array import array
 from collections import deque

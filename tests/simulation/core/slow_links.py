@@ -4,8 +4,6 @@ Under random faults, any election or retransmission may be justified. These chec
 cluster with a calm network, and inject one fault at a time. The random faults then continue on the same links.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ All other rules hold until some process admits the copy. If a process that could
 rest of the run proves nothing about safety, because Raft does not tolerate forgotten votes and acknowledgments.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

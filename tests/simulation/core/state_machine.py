@@ -1,7 +1,5 @@
 """The replicated state machine of the simulation: a digest of every command, in order."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from casty.raft.types import Entry, EntryKind

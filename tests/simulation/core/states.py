@@ -1,7 +1,5 @@
 """A coarse classification of server states, which `--guided` uses as its coverage signal."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from casty.raft.events import Role, Status

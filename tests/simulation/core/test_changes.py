@@ -1,7 +1,5 @@
 """Tests of how the simulator attributes log entries to requests for membership changes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from casty.raft.events import ChangeRequested, Result, Role

@@ -5,8 +5,6 @@ With `CASTY_TEST_SEEDS=6`, as in CI, the smallest cluster is searched one move d
 and three moves, and asks the leaders to add d and remove b.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.core.exhaustive_changes import Bounds, Search

@@ -4,8 +4,6 @@ With `CASTY_TEST_SEEDS=6`, as in CI, the searches go deeper. To try other bounds
 arguments: ``python -m tests.simulation.core.exhaustive 3 1 1 1``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from casty.network.joining import NewMember

@@ -1,7 +1,5 @@
 """Tests that run the Raft simulator on fixed seeds. A failure prints the command that replays its seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of elections on disks whose writes take about as long as an election timeout."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from statistics import median
 

@@ -1,7 +1,5 @@
 """The event trace of a run, with columns for time, node, role, term and event. It depends only on the seed."""
 
-from __future__ import annotations
-
 from logging import getLevelName
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The exception that the simulator's checkers raise."""
 
-from __future__ import annotations
-
 
 class Violation(AssertionError):
     """A violated invariant. `invariant` is its short name, and `text` gives the evidence."""

@@ -1,7 +1,5 @@
 """The state of one simulation: hosts, network, clients, faults and the invariant checker."""
 
-from __future__ import annotations
-
 from string import ascii_lowercase
 from typing import TYPE_CHECKING
 

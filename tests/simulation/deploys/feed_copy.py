@@ -1,7 +1,5 @@
 """A reader that keeps a copy of the change feed while versions come and go (ACTOR-83)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -6,8 +6,6 @@ are correct: the outcome may depend on a race, or on a record that another versi
 are so few records that even the sample that Casty decodes at startup includes them all.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Container
 from dataclasses import dataclass, field

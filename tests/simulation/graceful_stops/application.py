@@ -1,7 +1,5 @@
 """The actors and jobs of the application, and the code that calls them from each node and client."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

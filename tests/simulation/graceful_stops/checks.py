@@ -1,7 +1,5 @@
 """The properties that the history of a run must have. Each check describes the violations that it finds."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """The record of a run: every call, stop, finished job and warning."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

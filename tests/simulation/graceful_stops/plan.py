@@ -1,7 +1,5 @@
 """The cluster's layout, the kinds of traffic, and the choices that stay the same throughout a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Final, Literal, NamedTuple

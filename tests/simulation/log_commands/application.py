@@ -1,7 +1,5 @@
 """A ledger on the log, whose limit changes with each version, and the record of what it has done."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The callers of `execute` and the watchers of `commands`, and what each has seen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass

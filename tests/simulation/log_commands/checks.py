@@ -1,7 +1,5 @@
 """Compare what the callers were told with the commands that have run."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

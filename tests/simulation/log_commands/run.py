@@ -1,7 +1,5 @@
 """Run one seed: a series of episodes with faults, overload or deploys, each followed by a calm period."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """A bank on the log, whose versions differ in their rules and bugs, and the record of what it has done."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass, field

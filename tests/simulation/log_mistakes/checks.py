@@ -1,7 +1,5 @@
 """Compare what the members have served, restored and answered with a model of the bank."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

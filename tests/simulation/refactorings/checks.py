@@ -1,7 +1,5 @@
 """Compare what a version has read with the model's prediction."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Generate a random program, random refactorings of it, and random values of its types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from datetime import date, timedelta

@@ -4,8 +4,6 @@ The callback's state is the list of its commands. At each restart, one member re
 other restores a snapshot. Each must get what the model predicts, so they agree on what one version wrote.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass, field, replace

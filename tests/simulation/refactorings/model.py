@@ -4,8 +4,6 @@ A value must be read with its original meaning or be refused. Where the manual p
 readable, it must not be refused.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, cast
 from unittest.mock import ANY
 

@@ -5,8 +5,6 @@ refers to its parts by these numbers, so it can be compared across versions. It 
 tuple of abstract values, or a scalar.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field

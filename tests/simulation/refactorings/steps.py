@@ -1,7 +1,5 @@
 """The behavior of the generated actors. Each message's number `n` selects a handler in `STEPS`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The actors that run a program, and their messages."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """What the actors observe in one run of a program. All nodes share a process, and one `History`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 

@@ -4,8 +4,6 @@ A program is a sequence of rounds. In each round the actors form a tree, and the
 send scripts down that tree. Each actor therefore has one sender, so latency cannot change what it observes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple

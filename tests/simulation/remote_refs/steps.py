@@ -1,7 +1,5 @@
 """The steps of which scripts are made. A `target` is the name of an actor, and durations are in time units."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, Final, Literal, cast

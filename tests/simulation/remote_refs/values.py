@@ -1,7 +1,5 @@
 """The random values and errors that programs send, and a description by which two of them are compared."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections import defaultdict, deque

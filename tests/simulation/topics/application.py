@@ -1,7 +1,5 @@
 """The publishers and subscribers of one process. Subscribers are loops or actors, and some are slow."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The promises of topics, checked against the history of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 from math import inf

@@ -1,7 +1,5 @@
 """What happened in one run. Times are virtual seconds, and ticks order the events within one instant."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Run one seed: a few episodes, each with a fault or a graceful change, and then a calm period."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 from contextlib import contextmanager, suppress

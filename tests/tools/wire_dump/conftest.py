@@ -1,7 +1,5 @@
 """The `tool` fixture, which runs wire-dump in the test process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

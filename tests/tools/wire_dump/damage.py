@@ -4,8 +4,6 @@ Mutations affect field lengths, types and formats, and packet and file headers. 
 split and duplicated.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import struct

@@ -5,8 +5,6 @@ longer than `SECONDS_MAX`, or produces a line with an unescaped control characte
 number reproduce it.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

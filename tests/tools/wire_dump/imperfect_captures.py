@@ -5,8 +5,6 @@ reorder and truncate packets, and be merged with the capture of another host who
 in microseconds.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from collections import defaultdict

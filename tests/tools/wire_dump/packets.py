@@ -1,7 +1,5 @@
 """Builders for synthetic packets and capture files, and helpers that read them with wire-dump."""
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Runs wire-dump inside the test process and captures its output."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Encoded frames for tests: the specification's golden vectors, and builders for common Raft messages."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@
 declined.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """`live` warns about a node that does not advertise its relay, and its advice is safe to paste."""
 
-from __future__ import annotations
-
 import pytest
 
 from conformance.wire.frame import Frame

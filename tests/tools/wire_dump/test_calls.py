@@ -1,7 +1,5 @@
 """`calls` prints a line for each call with its retries, and `stats` measures the same calls."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

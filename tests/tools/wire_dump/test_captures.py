@@ -1,7 +1,5 @@
 """Every capture format yields the same frames, and corruption is reported with its location."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -1,7 +1,5 @@
 """Tests that wire-dump agrees with the conformance suite about the saved artifacts of a case."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of converting frames to JSON and back, using the golden vectors and invalid JSON."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """The output and exit status of each wire-dump command."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Filter expressions: what they match, and how errors in them are reported."""
 
-from __future__ import annotations
-
 from datetime import date
 from decimal import Decimal
 from uuid import UUID

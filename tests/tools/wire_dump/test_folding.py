@@ -1,7 +1,5 @@
 """Text output counts consecutive pings, hellos and peer lists in one line, unless the user asks for frames."""
 
-from __future__ import annotations
-
 import re
 import select
 import subprocess

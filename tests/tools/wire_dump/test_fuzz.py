@@ -1,7 +1,5 @@
 """Corrupt or large inputs of any format cause no exception, hang or unbounded memory use."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the field `heartbeat`, with which a filter hides heartbeats and their successful responses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from conformance._protocol import HEARTBEAT

@@ -3,8 +3,6 @@
 It must not blame a correct node, invent a frame or show a wrong time, but must still report a proven violation.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

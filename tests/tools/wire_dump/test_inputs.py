@@ -1,7 +1,5 @@
 """Every input format is detected automatically and yields the same frames."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

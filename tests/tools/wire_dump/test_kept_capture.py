@@ -13,8 +13,6 @@ Both were recorded with protocol version 1. Their version numbers and first log 
 2.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections import Counter
 from collections.abc import Sequence

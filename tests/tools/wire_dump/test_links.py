@@ -1,7 +1,5 @@
 """Every supported encapsulation yields the same frames as in tshark, and skipped data is reported."""
 
-from __future__ import annotations
-
 import random
 import struct
 import subprocess

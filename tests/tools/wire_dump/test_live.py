@@ -1,7 +1,5 @@
 """`live` displays and saves traffic without altering it; `replay` resends it and compares."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

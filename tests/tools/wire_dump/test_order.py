@@ -1,7 +1,5 @@
 """The frames of a capture appear in the order of time, and a reset hides none of them."""
 
-from __future__ import annotations
-
 import gzip
 import io
 

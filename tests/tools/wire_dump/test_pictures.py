@@ -1,7 +1,5 @@
 """Diagrams show leaders, commits, crashes and lost messages."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

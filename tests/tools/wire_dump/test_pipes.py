@@ -1,7 +1,5 @@
 """Tests that wire-dump shows frames from a pipe while it is still open, and loses none of them on Ctrl-C."""
 
-from __future__ import annotations
-
 import io
 import os
 import select

@@ -1,7 +1,5 @@
 """Every wire-dump command in its own README and the main one runs and prints the output shown."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """wire-dump decodes the writes and requests of replicated actors, relying only on the specification."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

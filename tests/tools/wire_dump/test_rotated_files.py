@@ -1,7 +1,5 @@
 """Tests that wire-dump reads several capture files, such as those that tcpdump rotates, as one capture."""
 
-from __future__ import annotations
-
 import gzip
 import io
 from itertools import batched

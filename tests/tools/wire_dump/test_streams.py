@@ -1,7 +1,5 @@
 """TCP streams are reassembled from segments in any order, and gaps are reported."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

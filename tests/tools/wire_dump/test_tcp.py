@@ -1,7 +1,5 @@
 """Legal TCP behavior and capture artifacts never alter a frame or drop one silently."""
 
-from __future__ import annotations
-
 import itertools
 import time
 

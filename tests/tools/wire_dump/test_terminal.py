@@ -1,7 +1,5 @@
 """Tests that wire-dump escapes control characters from a hostile trace, and fits summaries in 80 columns."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A TLS connection is reported once, by every command, and never as malformed frames."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

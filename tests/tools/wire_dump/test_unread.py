@@ -1,7 +1,5 @@
 """Skipped input is reported on standard error, and the exit status shows if nothing was readable."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

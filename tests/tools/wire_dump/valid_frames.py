@@ -1,7 +1,5 @@
 """The seed frames that the fuzzer mutates: golden vectors, and random Raft exchanges between two nodes."""
 
-from __future__ import annotations
-
 import random
 from functools import cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`python -m bench.peers MODULE ROLE OPTIONS` runs one worker process of a system. See `bench.worker`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The benchmark adapter for Casty, which runs on this checkout or on the one given by `--baseline`."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """The benchmark adapter for casty 0.30 on PyPI, an unrelated project with a Rust core."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The cluster members of the open-loop benchmark, whose actor spends a fixed CPU time on each message."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AbstractAsyncContextManager
 from typing import Final

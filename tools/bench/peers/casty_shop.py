@@ -1,7 +1,5 @@
 """The benchmark adapter for Casty's transfer and checkout workloads."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The benchmark adapter for Casty in the `tpcc` group."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The benchmark adapter for etcd, with a client that calls it over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -3,8 +3,6 @@
 Both sides convert between the wire and the application's own objects, as they do with Casty.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Casty with a metrics collector enabled, to measure its overhead."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

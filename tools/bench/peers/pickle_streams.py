@@ -1,7 +1,5 @@
 """Pickle over asyncio streams, which checks nothing and so shows about the least that an echo can cost."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import secrets

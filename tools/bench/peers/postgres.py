@@ -2,8 +2,6 @@
 to sync it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

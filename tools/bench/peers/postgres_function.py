@@ -1,7 +1,5 @@
 """The benchmark adapter for PostgreSQL with each transfer in a stored function, which takes one round trip."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The benchmark adapter for Pykka, which runs each actor in a thread."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

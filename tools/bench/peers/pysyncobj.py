@@ -1,7 +1,5 @@
 """The benchmark adapter for PySyncObj, a Raft library that keeps its log in memory here."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The application that the sweep runs: a small shop with an actor for each feature."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

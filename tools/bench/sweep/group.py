@@ -1,7 +1,5 @@
 """Runs the workloads of the sweep at both sizes, and reports the cost of each row and its growth."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 The member and its callers share this process, so its CPU time covers both sides of every call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

@@ -1,7 +1,5 @@
 """The workloads of the sweep. Each takes a site and some orders, and does one item of each row per order."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The five transactions as replicated actors, modelled as the manual's guide "Model your data" advises."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from datetime import datetime

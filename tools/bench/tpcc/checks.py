@@ -1,7 +1,5 @@
 """Check one system's data for consistency, and compare the replies of different systems."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Generate the initial rows and the transactions, which are the same for every system."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from decimal import Decimal

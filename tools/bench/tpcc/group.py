@@ -1,7 +1,5 @@
 """Run the `tpcc` group: load each system, compare their replies, time them, and audit their data."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Iterator

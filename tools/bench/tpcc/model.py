@@ -1,7 +1,5 @@
 """The rows, transactions and replies of the workload, which all systems share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal

@@ -3,8 +3,6 @@
 Statements are prepared and batched, and the contended warehouse row is locked last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from decimal import Decimal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Load, drive and audit one system, inside its worker process."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable

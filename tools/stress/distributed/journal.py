@@ -3,8 +3,6 @@
 Times come from `time.monotonic`, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A `Room` logs its activity to a journal file, a `Counter` saves its count when i
 only records that it was stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

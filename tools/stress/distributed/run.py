@@ -17,8 +17,6 @@ Finally, all five nodes get SIGTERM together while their counters are busy. Afte
 checkpoint must include every message that the counter had answered.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -4,8 +4,6 @@ The host's working directory holds the files `seeds` (the cluster's addresses), 
 when the host should finish, `stop`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

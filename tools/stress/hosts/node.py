@@ -1,7 +1,5 @@
 """The application on each node: a replicated actor that stores every message it receives."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

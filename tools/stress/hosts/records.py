@@ -1,7 +1,5 @@
 """`Records`: load and check the results written by one host's processes."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

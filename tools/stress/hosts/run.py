@@ -14,8 +14,6 @@ calls. The leader is killed while calls wait for it. The test fails if
 The host `pytest` is different: it runs an application's tests under common tools (`tooling`).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -3,8 +3,6 @@
 These tools change how modules are imported, so each command needs a process of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

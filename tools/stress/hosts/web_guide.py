@@ -1,7 +1,5 @@
 """Runs the Django views of the web guide, with a synchronous job that uses a database connection."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Runs the processes of the `lifecycle` stress test, and `casty` commands, as an operator would."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

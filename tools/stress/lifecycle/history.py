@@ -3,8 +3,6 @@
 All times are Unix times in seconds. The clients and members share one machine, and therefore one clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

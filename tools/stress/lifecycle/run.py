@@ -16,8 +16,6 @@ timer and job must take effect once. Only a lost disk may cost writes, and only 
 The drill takes about four minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

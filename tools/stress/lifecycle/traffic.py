@@ -1,7 +1,5 @@
 """The shop's users: `Website` calls a web server, and `Traffic` keeps writing and records the history."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

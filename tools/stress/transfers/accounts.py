@@ -1,7 +1,5 @@
 """Bank accounts that count each step of a transfer, and the job that charges for a transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Data that makes the store ten times as large as its memory limit, and is checked whenever it is rewritten."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from hashlib import shake_128

@@ -1,7 +1,5 @@
 """`Bank` makes transfers through a client that is never killed, and audits the accounts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """`Books` compares the replies that clients received with what the accounts and the workers recorded."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 

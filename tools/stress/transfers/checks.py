@@ -1,7 +1,5 @@
 """Checks of the files that the nodes write: `Journals` for apply callbacks, and `History` for clients."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The node program: replicated actors, a worker, a journaling apply callback and recording clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

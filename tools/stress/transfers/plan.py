@@ -3,8 +3,6 @@
 A seed always gives the same plan, and its first rounds do not depend on how many follow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from itertools import count, cycle

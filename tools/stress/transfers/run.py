@@ -25,8 +25,6 @@ keeps checking and rewriting it. The rounds only kill and replace members. After
 a snapshot. The test then also fails if there is an election while the leader is alive.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

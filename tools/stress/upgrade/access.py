@@ -3,8 +3,6 @@
 Like `process.py`, this module runs on both versions of Casty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final

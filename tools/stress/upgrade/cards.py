@@ -1,7 +1,5 @@
 """Actors with which the `upgrade` stress test builds a unique index over data from the old Casty version."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty import (

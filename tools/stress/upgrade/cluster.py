@@ -1,7 +1,5 @@
 """`Cluster` runs members, a host and clients on two versions of Casty, and checks them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

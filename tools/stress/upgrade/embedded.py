@@ -1,7 +1,5 @@
 """Checks that the new version opens an embedded node's directory and backup from the old version."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The upgrade drill's features: two indexes, and two types of distributed actor."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import casty

@@ -1,7 +1,5 @@
 """The upgrade drill's calls of `append_command(forward=True)`, and the check of what the members applied."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

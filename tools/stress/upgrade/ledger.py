@@ -1,7 +1,5 @@
 """`Ledger` audits the accounts against the clients' logs while the traffic continues."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence, Set

@@ -5,8 +5,6 @@ Each node records messages in four files: those that it has sent in `NAME.sent`,
 Each line holds the fields of one `Message`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -6,8 +6,6 @@ Each line of standard input is a JSON list of a method name and its arguments, a
 The process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Starts and controls node processes that run either the old or the new version of Casty."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Finds and exports the git revisions that the compatibility policy covers."""
 
-from __future__ import annotations
-
 import io
 import re
 import subprocess

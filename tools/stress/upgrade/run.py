@@ -37,8 +37,6 @@ The test fails if, in any phase,
 A run takes five to ten minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The application on each monitored node: the HTTP port, and an actor that creates problems on request."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar

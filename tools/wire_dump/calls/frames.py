@@ -1,7 +1,5 @@
 """Finds the requests and responses in a frame."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from typing import Any, Final, NamedTuple
 

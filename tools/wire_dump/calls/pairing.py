@@ -1,7 +1,5 @@
 """Follows requests through an input, until each has its final response or is known to have none."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """`wire-dump calls`: prints a line for each ask, forwarded append and call to a replicated actor."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, islice

@@ -1,7 +1,5 @@
 """`wire-dump check`: runs the conformance suite's checks on an input and prints the violations."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from bisect import bisect_left

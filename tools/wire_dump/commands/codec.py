@@ -1,7 +1,5 @@
 """The `decode` and `encode` commands, which convert hex to readable frames and JSON to hex."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -1,7 +1,5 @@
 """`wire-dump graph`: writes the space-time diagram of an input, drawn by `conformance.trace.picture`."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Iterator
 from pathlib import Path

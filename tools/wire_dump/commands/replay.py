@@ -3,8 +3,6 @@
 The recorded connections are replayed sequentially. Pings are skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The `show` command, which prints an input's frames, and `follow`, which prints those of one connection."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """`wire-dump stats`: reports frame counts and sizes by type, and response latencies."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

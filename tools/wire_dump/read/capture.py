@@ -4,8 +4,6 @@ No library is used because scapy is licensed under the GPL, both formats are sim
 reassembling TCP streams. The tests compare the results with tshark's.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator

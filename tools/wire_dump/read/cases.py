@@ -1,7 +1,5 @@
 """Finds the frames and the verdict in a case directory, where the conformance suite keeps a case's files."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

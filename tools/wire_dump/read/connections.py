@@ -1,7 +1,5 @@
 """Tracks the TCP connections of a capture, and yields the events on them."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field

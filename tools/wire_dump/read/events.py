@@ -1,7 +1,5 @@
 """The events of an input: frames, unreadable bytes, and connections that open and close."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Reassembles IP packets from their fragments, in bounded memory."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final

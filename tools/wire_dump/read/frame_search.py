@@ -6,8 +6,6 @@ provided that its first frame is valid. Headers alone are too weak: arrays of sm
 and sooner or later the length in a false one points at a real frame.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A parser for hex text: plain digits, or the dumps of xxd, hexdump -C, od, wire-dump and the specification."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """A sequential byte stream with transparent decompression."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -3,8 +3,6 @@
 Each parser takes the packet's bytes and the offset of its own header, and returns a `NextHeader`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from struct import Struct
 from typing import Final, Literal

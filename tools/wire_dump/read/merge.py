@@ -4,8 +4,6 @@ Packets are merged by time, because the order of the names means little: a shell
 `x.pcap2`, and `tcpdump -W` reuses names.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Replaces network addresses with node ids, learned from `--names`, handshakes and frames."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Mapping

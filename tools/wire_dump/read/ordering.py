@@ -4,8 +4,6 @@ A frame may be read long after it was captured, because it waits behind a gap or
 boundary. A stream with such data places a *hold* at the data's time, and later events wait behind that hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heappop, heappush
 from math import inf

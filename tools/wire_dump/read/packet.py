@@ -1,7 +1,5 @@
 """Extracts the TCP segment from a captured packet, handling IPv4, IPv6, tunnels and fragmentation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from socket import AF_INET, AF_INET6, inet_ntop
 from struct import Struct, error

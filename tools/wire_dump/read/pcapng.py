@@ -1,7 +1,5 @@
 """Reads the packets of a pcapng file."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple

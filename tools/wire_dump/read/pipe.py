@@ -8,8 +8,6 @@ Only time spent waiting for an empty pipe counts. A slow reader of our output, s
 make a stage give up on data that is already in the pipe.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import signal

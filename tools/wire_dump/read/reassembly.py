@@ -5,8 +5,6 @@ Retransmitted bytes are delivered once, from the first copy. Out-of-order segmen
 Missing bytes become a `Gap` when they can no longer arrive, or when the buffer is full.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Decodes what frames carry as bytes: the items of REQUESTS and RESPONSES (SESSION-8), and log commands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

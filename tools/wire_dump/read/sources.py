@@ -1,7 +1,5 @@
 """Opens an input: detects its format and reads it as events."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """Recognizes TLS connections, which wire-dump cannot decrypt, and tells the user about them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

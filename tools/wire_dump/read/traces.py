@@ -1,7 +1,5 @@
 """Reads a trace of the conformance suite or of `wire-dump live`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Final

@@ -4,8 +4,6 @@ A dump of a TCP stream has both directions. One of them is indented, and each ha
 a header with the two addresses.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple

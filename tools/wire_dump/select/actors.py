@@ -4,8 +4,6 @@ A reply carries only its request's id, and a worker's report only its job's revi
 frames. A job concerns two actors: the one that enqueued it, and its queue.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

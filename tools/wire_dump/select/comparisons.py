@@ -1,7 +1,5 @@
 """Evaluates the comparisons in a filter, and detects those that no frame can satisfy."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ nested fields of structs and user values, as in `entries.kind` or `message.op`. 
 value for each element.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, get_args
 

@@ -14,8 +14,6 @@ several values, one that matches is enough, but for `!=` all must differ. `~` se
 and so is a conjunction whose sides apply to different types of frames.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

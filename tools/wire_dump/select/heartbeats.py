@@ -5,8 +5,6 @@ the successful response to such a request. A response does not say whether its r
 recognized by the request's sequence number.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

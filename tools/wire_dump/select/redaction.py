@@ -7,8 +7,6 @@ commands and their results, the messages of topics, the encoded messages and rep
 errors in replies, and the contents of REQUESTS and RESPONSES.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Opens a command's input, selects its events, and counts what could not be read."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import sys

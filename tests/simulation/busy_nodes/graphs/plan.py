@@ -1,7 +1,5 @@
 """The graph of actors, the streams of messages, and the graceful restarts of one seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Run one seed: start the streams, restart the planned nodes, and account for every send."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from functools import partial

@@ -1,7 +1,5 @@
 """An actor that has dates in its message, reply, state, table keys and index."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal

@@ -5,8 +5,6 @@ a job to charge it. A shopping basket is a distributed actor. It saves each chan
 actor, which refuses writes from a superseded instance of the basket.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ A connection carries one request, a JSON array of a handler's name and arguments
 takes its settings as a JSON argument, prints a line once it listens, and stops when standard input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
