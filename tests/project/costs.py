@@ -97,7 +97,7 @@ class Meter:
     def _on_event(self, frame: FrameType, event: str, _: object) -> None:
         code = frame.f_code
         if event != "call" or not code.co_filename.startswith(LIBRARY) or code.co_name == "<genexpr>":
-            return  # Python 3.12 reports an extra call when a generator expression ends.
+            return  # each item of a generator expression would count as a call
         what = SIMULATED.get(code) if code.co_filename.startswith(SIMULATION) else "calls"
         if what == "turns":
             self.counts[frame.f_locals["self"]._interface.host, what] += 1

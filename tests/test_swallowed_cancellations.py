@@ -1,4 +1,4 @@
-"""A task group whose error was caught has no effect on later code, not even on Python 3.12."""
+"""A cancellation that was swallowed without `uncancel` has no effect on later code."""
 
 import asyncio
 import contextlib
@@ -10,13 +10,10 @@ from tests.cluster.harness import node, within
 from tests.support.steady_loop import block
 
 
-async def survive_task_group() -> None:
-    async def fail() -> None:
-        raise ValueError("a child failed")
-
-    with contextlib.suppress(ExceptionGroup):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(fail())
+async def swallow_cancellation() -> None:
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
 
 
 async def await_canceled_task() -> None:
@@ -27,8 +24,8 @@ async def await_canceled_task() -> None:
 
 async def perform(step: str) -> None:
     match step:
-        case "survive":
-            await survive_task_group()
+        case "swallow":
+            await swallow_cancellation()
         case "leak":
             await await_canceled_task()
         case "compute":
@@ -55,7 +52,7 @@ async def test_the_time_budget_still_applies() -> None:
     done: list[str] = []
     async with ActorSystem() as system:
         performer = await system.spawn(Performer, done)
-        steps = ["survive"] + ["compute"] * 50
+        steps = ["swallow"] + ["compute"] * 50
         replies = asyncio.gather(*map(performer.ask, steps))
         while not replies.done():
             before = len(done)
@@ -68,7 +65,7 @@ async def test_a_canceled_inner_task_is_still_a_failure_of_the_handler(quick_mes
     """[ACTOR-29]"""
     async with ActorSystem() as system:
         performer = await system.spawn(Performer, [])
-        steps = ["nothing"] * quick_messages + ["survive", "leak", "last"]
+        steps = ["nothing"] * quick_messages + ["swallow", "leak", "last"]
         *_, failure, last = await asyncio.gather(*map(performer.ask, steps), return_exceptions=True)
         assert isinstance(failure, ActorFailedError)
         assert last == "last"
@@ -85,21 +82,21 @@ async def test_a_spawner_still_learns_that_on_start_was_canceled() -> None:
             pass
 
     async with ActorSystem() as system:
-        await survive_task_group()
+        await swallow_cancellation()
         with pytest.raises(ActorStartError, match="cancelled from outside"):
             await system.spawn(Canceled)
 
 
 async def test_a_canceled_inner_task_of_an_apply_callback_still_stops_the_node() -> None:
-    """COMMIT-9: The `async with` block, which has also survived a task group, raises the node's error."""
+    """COMMIT-9: The `async with` block, which has also swallowed a cancellation, raises the node's error."""
 
     async def serve() -> None:
         system = node(size=1)
         system.set_apply_callback(perform)
         async with system:
-            await survive_task_group()
+            await swallow_cancellation()
             await system.wait_ready()
-            await asyncio.gather(*map(system.append_command, ["survive", "leak"]), return_exceptions=True)
+            await asyncio.gather(*map(system.append_command, ["swallow", "leak"]), return_exceptions=True)
             await asyncio.Event().wait()
 
     with pytest.raises(StorageError, match="CancelledError"):
