@@ -1,10 +1,14 @@
 """A program loads only the parts of Casty that it uses, and a started node imports no more of them."""
 
+import ast
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import casty
 
 pytestmark = pytest.mark.processes
 
@@ -60,6 +64,55 @@ def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> 
     modules = modules_after(NODE, str(tmp_path))
     assert modules >= set(SERVER)
     assert modules & set(OPTIONAL) == set()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("code", "left"),
+    [
+        (NODE, {"casty.archive.archiver", "casty.archive.startup", "casty.monitoring.http"}),  # not configured
+        ("import casty; casty.connect_blocking", {"casty.topics.topic"}),  # only in an annotation
+    ],
+    ids=["node", "client"],
+)
+def test_no_feature_waits_for_its_first_use_to_be_imported(code: str, left: set[str], tmp_path: Path) -> None:
+    modules = modules_after(code, str(tmp_path))
+    lazy = set()
+    for module in modules:
+        path = Path(casty.__path__[0]).parent / f"{module.replace('.', '/')}.py"
+        if module.startswith("casty.") and path.exists():
+            statements = ast.parse(path.read_bytes()).body
+            lazy |= {each.module for each in statements if isinstance(each, ast.ImportFrom) and each.is_lazy}
+    assert lazy - modules == left
+
+
+REPLACED = """
+import asyncio, os, sys, urllib.request
+
+sys.path.insert(0, os.path.abspath("installed"))
+import casty
+
+async def main():
+    async with casty.DistributedActorSystem("127.0.0.1", 0, [], 1) as system:
+        address = await system.serve_http(0)
+        await system.wait_ready(60)
+        assert casty.__path__[0].endswith(os.path.join("installed", "casty"))
+        os.rename("installed", "previous")
+        await system.topic("news", str).publish("still here")
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        for path in ("", "metrics", "status", "cluster", "traffic", "busy"):
+            with await asyncio.to_thread(opener.open, f"http://{address}/{path}") as response:
+                print(response.status)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.extended
+def test_a_running_node_needs_no_file_of_its_installation(tmp_path: Path) -> None:
+    shutil.copytree(casty.__path__[0], tmp_path / "installed/casty", ignore=shutil.ignore_patterns("docs"))
+    output = subprocess.check_output([sys.executable, "-c", REPLACED], cwd=tmp_path, encoding="utf-8")
+    assert output.split() == ["200"] * 6
 
 
 @pytest.mark.extended
