@@ -3,6 +3,7 @@
 import sys
 
 from casty.cli.node import signals
+lazy from casty.cli.main import main
 
 
 def run() -> int:
@@ -14,8 +15,6 @@ def run() -> int:
     if is_service:
         signals.exit_on_signal()
     try:
-        from casty.cli.main import main
-
         return main()
     finally:
         if is_service:

@@ -3,7 +3,6 @@
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 _PACKAGE: Final = Path(__file__).resolve().parent
@@ -53,5 +52,5 @@ def _load_rules() -> dict[str, Rule]:
     return {entry["id"]: _parse_rule(entry) for entry in protocol["rules"]}
 
 
-RULES: Final[Mapping[str, Rule]] = MappingProxyType(_load_rules())
+RULES: Final[Mapping[str, Rule]] = frozendict(_load_rules())  # pyright: ignore[reportCallIssue] (its stub lacks this overload)
 """The rules by their ids, in the order of the specification."""

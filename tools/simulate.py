@@ -40,6 +40,7 @@ from casty.cli.console import program
 from tests.simulation import SIMULATORS, Outcome
 from tests.simulation.core.plan import VARIATION
 from tests.simulation.core.states import POSSIBLE, Situation
+lazy from tests.simulation.apps.plan import PARTS, draw_plan
 
 LAST_LINES = 40
 VARIATIONS = 4
@@ -101,8 +102,6 @@ def _parse() -> argparse.Namespace:
 
 
 def _parts(text: str) -> tuple[str, ...]:
-    from tests.simulation.apps.plan import PARTS
-
     names = tuple(text.split(","))
     if unknown := [name for name in names if name not in PARTS]:
         raise argparse.ArgumentTypeError(f"expected some of {', '.join(PARTS)}; got {unknown[0]!r:.80}")
@@ -114,8 +113,6 @@ def _chosen(options: argparse.Namespace) -> Iterable[int]:
     seeds: range = options.seeds
     if not options.only_with:
         return seeds
-    from tests.simulation.apps.plan import draw_plan
-
     return (seed for seed in seeds if draw_plan(seed, options.without).parts.issuperset(options.only_with))
 
 

@@ -11,12 +11,12 @@ import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from obstore.exceptions import AlreadyExistsError, InvalidPathError
+lazy from obstore.store import ObjectStore
 
 from casty.archive.outages import TRANSIENT_STATUSES, NoResponseError, ReadRetrier, TransientError
-
-if TYPE_CHECKING:
-    from obstore.store import ObjectStore
 
 REQUEST_SECONDS: Final = 60.0
 """The time limit of one request, including the transfer of its body."""
@@ -238,7 +238,7 @@ class ObjectStorage:
 def _open_store(url: str, provider: str) -> ObjectStore:
     """Create obstore's client for a valid URL. This sends no request."""
     try:
-        from obstore.store import from_url
+        from obstore.store import from_url  # noqa: PLC0415
     except ImportError as error:
         raise ValueError(
             f"the archive {url} needs the package obstore, which is Casty's extra `archive`; "
@@ -281,8 +281,6 @@ def _diagnose(error: BaseException, provider: str, *, is_create: bool) -> tuple[
 
     The error's text may contain credentials, so the message quotes only an HTTP status or a listed key.
     """
-    from obstore.exceptions import AlreadyExistsError, InvalidPathError
-
     if _is_panic(error):
         return OSError, _BAD_SETTINGS.format(provider)
     text = str(error)

@@ -19,7 +19,7 @@ def _find_untrack() -> Callable[[list[bytes]], None]:
     if sys.implementation.name != "cpython":
         return _keep_tracking
     try:
-        import ctypes  # noqa: TID251
+        import ctypes  # noqa: PLC0415, TID251
 
         # A private prototype, because setting `argtypes` on the shared function would affect the application.
         prototype = ctypes.PYFUNCTYPE(None, ctypes.py_object)

@@ -9,6 +9,9 @@ import os
 from importlib.util import find_spec
 from typing import Final
 
+lazy from argcomplete import autocomplete
+lazy from argcomplete.shell_integration import shellcode
+
 from casty.cli.exit_status import EXIT_UNSUPPORTED
 from casty.cli.output import warn
 
@@ -20,8 +23,6 @@ def print_script(shell: str) -> int:
     if find_spec("argcomplete") is None:
         warn("casty completion needs the package argcomplete: pip install argcomplete")
         return EXIT_UNSUPPORTED
-    from argcomplete.shell_integration import shellcode
-
     print(shellcode(["casty"], shell=shell))
     return 0
 
@@ -32,6 +33,4 @@ def complete_if_requested(parser: argparse.ArgumentParser) -> None:
         return
     if find_spec("argcomplete") is None:  # the shell has switched to another virtual environment
         parser.exit(EXIT_UNSUPPORTED)
-    from argcomplete import autocomplete
-
     autocomplete(parser, always_complete_options=False)

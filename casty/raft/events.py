@@ -3,7 +3,6 @@
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from types import MappingProxyType
 from typing import NamedTuple
 
 from casty.raft.messages import Message, Refusal
@@ -97,7 +96,7 @@ class Discovered(NamedTuple):
     """
 
     servers: frozenset[ServerId]
-    clusters: Mapping[ServerId, ClusterId] = MappingProxyType({})
+    clusters: Mapping[ServerId, ClusterId] = frozendict()
 
 
 class FormationAllowed(NamedTuple):

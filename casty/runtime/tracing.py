@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, Token
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from casty.actor import Actor, ActorRef, Envelope, Interceptor, Mailbox, Operation
 from casty.base.arguments import checked_callable, shown_value
@@ -24,7 +24,7 @@ from casty.runtime.mailbox import BoundedMailbox
 type Values = tuple[object, ...]
 """The value of each propagated context variable, or `_UNSET` where it has none."""
 
-_UNSET: Final = object()
+_UNSET = sentinel("_UNSET")
 
 _tokens: ContextVar[tuple[Token[Any], ...]] = ContextVar("casty.tokens", default=())
 """Tokens for resetting the context variables that were set for the actor's previous message."""

@@ -27,7 +27,6 @@ type Convert = Callable[[Any, set[int]], object]
 """Returns pydantic's input for a field's value. The set gains the id of each model that becomes a dict."""
 
 _CONTAINERS: Final[frozenset[object]] = frozenset({list, dict, tuple, set, frozenset})
-_UNIONS: Final = (typing.Union, UnionType)
 
 
 class _NoShortcutError(Exception):
@@ -159,7 +158,7 @@ class _Shortcut:
         arguments = [each for each in typing.get_args(hint) if each is not NoneType]
         if origin is None and isinstance(hint, type) and is_model(hint):
             return self._model_converter(hint)
-        is_optional = origin in _UNIONS and len(arguments) == 1
+        is_optional = origin is UnionType and len(arguments) == 1
         is_map = origin is dict and _names_only(arguments[0], frozenset())
         if not (is_optional or is_map or origin in (list, Annotated)):
             raise _NoShortcutError
@@ -198,6 +197,6 @@ def _names_only(hint: Any, others: frozenset[object]) -> bool:
     if origin is Annotated:
         return _names_only(arguments[0], others)
     is_scalar = origin is None or origin in IMMUTABLE or (isinstance(origin, type) and issubclass(origin, Enum))
-    return (is_scalar or origin in _UNIONS or origin in others) and all(
+    return (is_scalar or origin is UnionType or origin in others) and all(
         _names_only(each, others) for each in arguments
     )

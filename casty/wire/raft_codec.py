@@ -6,7 +6,6 @@ Checks against the local log are left to `casty.raft`.
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
-from types import MappingProxyType
 from typing import Any, Final, assert_never
 
 from casty.base import _protocol as p
@@ -109,7 +108,7 @@ _INSTALL_SNAPSHOT_RES: Final = Shape("INSTALL_SNAPSHOT_RES")
 _TIMEOUT_NOW: Final = Shape("TIMEOUT_NOW")
 
 
-_KINDS: Final[Mapping[str, EntryKind]] = MappingProxyType({kind.value: kind for kind in EntryKind})
+_KINDS: Final[Mapping[str, EntryKind]] = {kind.value: kind for kind in EntryKind}
 
 
 def _append_entries_payload(message: AppendEntriesRequest) -> bytes:

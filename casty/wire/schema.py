@@ -1,7 +1,6 @@
 """Validate frame payloads against the specification's field tables. Errors cite the violated rule."""
 
 from collections.abc import Callable, Mapping
-from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
 from casty.base import _protocol as p
@@ -11,7 +10,7 @@ from casty.errors import ProtocolError
 from casty.serialization.packing import broken_rule, check_msgpack, is_map, unpack_untrusted
 from casty.serialization.value_limits import NestingError, check_value
 
-_ABSENT: Final = object()
+_ABSENT = sentinel("_ABSENT")
 _SMALL_MAX: Final = (1 << 32) - 1
 
 
@@ -137,25 +136,21 @@ def is_u64(value: object) -> TypeGuard[int]:
     return type(value) is int and 0 <= value <= U64_MAX
 
 
-_ACCEPTORS: Final[Mapping[str, Callable[[Any], bool]]] = MappingProxyType(
-    {
-        "u63": is_u63,
-        "u64": is_u64,
-        "bool": lambda value: value is True or value is False,
-        "str": lambda value: type(value) is str,
-        "bin": lambda value: type(value) is bytes,
-        "bin16": lambda value: type(value) is bytes and len(value) == 16,
-        "value": lambda value: value is not _ABSENT,
-    }
-)
+_ACCEPTORS: Final[Mapping[str, Callable[[Any], bool]]] = {
+    "u63": is_u63,
+    "u64": is_u64,
+    "bool": lambda value: value is True or value is False,
+    "str": lambda value: type(value) is str,
+    "bin": lambda value: type(value) is bytes,
+    "bin16": lambda value: type(value) is bytes and len(value) == 16,
+    "value": lambda value: value is not _ABSENT,
+}
 
-_EXPECTED: Final[Mapping[str, tuple[str, str]]] = MappingProxyType(
-    {
-        "u63": (f"an integer 0 … {p.NUMBER_MAX}", "PAYLOAD-3"),
-        "u64": (f"an integer 0 … {U64_MAX}", "PAYLOAD-3"),
-        "bool": ("a bool", "PAYLOAD-2"),
-        "str": ("a str", "PAYLOAD-4"),
-        "bin": ("a bin", "PAYLOAD-4"),
-        "bin16": ("a bin of 16 bytes", "PAYLOAD-4"),
-    }
-)
+_EXPECTED: Final[Mapping[str, tuple[str, str]]] = {
+    "u63": (f"an integer 0 … {p.NUMBER_MAX}", "PAYLOAD-3"),
+    "u64": (f"an integer 0 … {U64_MAX}", "PAYLOAD-3"),
+    "bool": ("a bool", "PAYLOAD-2"),
+    "str": ("a str", "PAYLOAD-4"),
+    "bin": ("a bin", "PAYLOAD-4"),
+    "bin16": ("a bin of 16 bytes", "PAYLOAD-4"),
+}

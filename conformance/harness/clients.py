@@ -14,6 +14,7 @@ from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Inconclusive, wrong_answer
 from conformance.trace.store import Trace
+lazy from conformance.history.page import page  # Jinja would slow the start of every worker
 
 LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
 """The default workload: enough operations to overlap, but few enough to check for linearizability."""
@@ -135,9 +136,6 @@ def save_history(
     history: list[Operation], trace: Trace, folder: Path, verdict: Verdict | None, problems: Sequence[str] = ()
 ) -> None:
     """Write history.json and timeline.html to `folder`. The page also lists `problems`."""
-    # Importing Jinja earlier would slow the start of every worker.
-    from conformance.history.page import page
-
     write_history(history, folder / "history.json")
     title = f"History of {folder.name}"
     html = page(history, trace, verdict, title=title, remarks=[*problems, describe_start(trace)])

@@ -8,6 +8,7 @@ from itertools import islice
 from pathlib import Path
 from time import monotonic
 from typing import Any, BinaryIO, Final, Self, overload
+lazy import asyncio
 
 from conformance.trace.json_lines import from_line, line_parts
 from conformance.trace.record import Marked, Raw, Record, Sent
@@ -132,8 +133,6 @@ class Trace:
         Raises:
             TimeoutError: No such record was appended within `seconds`.
         """
-        import asyncio  # Deferred, so that programs that only read traces start faster.
-
         for record in islice(self._records, start, None):
             if wanted(record):
                 return record

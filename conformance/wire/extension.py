@@ -207,7 +207,7 @@ def count_distinct(values: list[Any]) -> int:
     return min(len(set(values)), len(set(map(_identity, values))))
 
 
-_NAN = object()
+_NAN = sentinel("_NAN")
 
 
 def _identity(value: Any) -> object:

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any
 
 from conformance import _protocol as protocol
@@ -59,7 +58,7 @@ class Message:
 
 def message(kind: str, name: str, /, **fields: Any) -> Message:
     """Create a message of type `kind` with the frame name `name`. Omit a field to make it absent."""
-    return Message(kind, name, MappingProxyType(fields))
+    return Message(kind, name, frozendict(fields))  # pyright: ignore[reportCallIssue] (its stub lacks this overload)
 
 
 def encode(message: Message) -> Frame:
@@ -98,7 +97,7 @@ def decode(frame: Frame, *, first: bool | None = None) -> Message:
     found = examine.examine(frame, first)
     if found.problems:
         raise found.problems[0]
-    return Message(found.kind, found.name, MappingProxyType(found.fields))
+    return Message(found.kind, found.name, frozendict(found.fields))  # pyright: ignore[reportCallIssue] (its stub lacks this overload)
 
 
 def check(frame: Frame, *, first: bool | None = None) -> list[PayloadError]:

@@ -1,7 +1,7 @@
 """Reads a payload's fields and checks their types against `spec/wire.md` (PAYLOAD-1 to PAYLOAD-4)."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any
 
 from conformance._protocol import NUMBER_MAX, SHAPES, STRUCT_FORMS, STRUCTS, Field
 from conformance.wire.msgpack_reader import Node
@@ -9,7 +9,7 @@ from conformance.wire.problem import PayloadError, Stage, child_path, short_desc
 from conformance.wire.structs import Blocker, Boot, Configuration, Entry, Peer, Server
 from conformance.wire.value import errors_in_ignored_value, unpack
 
-BROKEN: Final = object()
+BROKEN = sentinel("BROKEN")
 """The placeholder for the value of an invalid field."""
 
 _RECORDS: Mapping[str, Callable[..., Server | Entry | Peer | Boot | Blocker]] = {

@@ -17,7 +17,7 @@ The decoder never looks up or constructs a type that a peer names (VALUE-2). As 
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from conformance._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW, EXT_SHARED, EXT_TABLE
 from conformance.wire import msgpack_writer, table
@@ -96,7 +96,7 @@ def value_in(data: bytes) -> Any:
     return unpack(data, read(data), [], allows_shared=True)
 
 
-_BROKEN: Final = object()
+_BROKEN = sentinel("_BROKEN")
 """The placeholder for an invalid part of a value, which keeps its parent from reporting a second error."""
 
 

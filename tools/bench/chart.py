@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
+from typing import Final, NotRequired, TypedDict
+
+lazy from matplotlib import rc_context
+lazy from matplotlib.axes import Axes
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.patches import Patch
 
 from bench.systems import CASTY
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 PANELS: Final = {
     "append_command, 64 at a time": "Raft appends, 64 at a time",
@@ -60,8 +61,6 @@ class Section(TypedDict):
 
 def write_chart(sections: Mapping[str, Section], path: Path) -> None:
     """Draw the published results, and write the chart to `path` as SVG."""
-    from matplotlib import rc_context
-
     # Text stays text, for screen readers. With fixed ids and no date, equal results give an equal file.
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "casty"}):
         draw(sections).savefig(path, format="svg", transparent=True, metadata={"Date": None})
@@ -72,9 +71,6 @@ def draw(sections: Mapping[str, Section]) -> Figure:
 
     A workload that was not measured, or only on Casty, has no panel.
     """
-    from matplotlib.figure import Figure
-    from matplotlib.patches import Patch
-
     results = {workload: bars for section in sections.values() for workload, bars in section["panels"].items()}
     figure = Figure(figsize=(8.8, 4.6), layout="constrained")
     # The panels in the last row have three bars, and the others have two.

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+lazy from matplotlib.figure import Figure
+
 from bench.overload import TIMEOUT_SECONDS, Curve
 from bench.systems import ROOT
 
@@ -10,8 +12,6 @@ CHART: Final = ROOT / "casty" / "docs" / "figures" / "overload.png"
 
 def plot(curve: Curve) -> None:
     """Write goodput and latency against offered load to `CHART`."""
-    from matplotlib.figure import Figure
-
     steps = curve.steps
     offered = [step.offered for step in steps]
     figure = Figure(figsize=(9, 3.4), layout="constrained")

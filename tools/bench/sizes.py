@@ -46,7 +46,7 @@ async def measure(show: Callable[[Figure], None]) -> None:
 async def delivered_orders() -> tuple[Items, Items]:
     """Take orders from checkout to delivery. Return their items, and those of their idempotency keys."""
     sys.path.insert(0, str(ROOT / "casty" / "docs" / "examples"))  # ahead of this directory's shop.py
-    import shop
+    import shop  # noqa: PLC0415
 
     async def charge(*_: object) -> None:
         pass

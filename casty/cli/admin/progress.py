@@ -4,7 +4,11 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
+
+lazy from rich import progress
+lazy from rich.progress import Progress
+lazy from rich.table import Column
 
 from casty.base.stalls import stall_timeout
 from casty.base.text import in_units, printable
@@ -15,9 +19,8 @@ from casty.errors import CastyError, NotExecutedError
 from casty.node.status import NodeStatus
 from casty.raft_host.calls.log_service import checked
 from casty.replicated.protocol.requests import REPLICAS_SERVICE
-
-if TYPE_CHECKING:
-    from rich.progress import Progress
+lazy from casty.cli.terminal import open_console
+lazy from casty.cluster.admin import status_of
 
 REDRAW_SECONDS = 0.2
 """Minimum interval between updates on a terminal."""
@@ -104,11 +107,6 @@ class ProgressLine:
 
 
 def _new_display(*, has_bar: bool) -> Progress:
-    from rich import progress
-    from rich.table import Column
-
-    from casty.cli.terminal import open_console
-
     text = progress.TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
     columns: list[str | progress.ProgressColumn] = [text]
     if has_bar:
@@ -145,8 +143,6 @@ async def run_scan(
 
     Raises NotExecutedError after `seconds` without progress.
     """
-    from casty.cluster.admin import status_of  # the commands without a cluster must not load the server
-
     parts = parts_of(system)
     failures = 0
     is_scanning = False

@@ -168,7 +168,7 @@ class KeyValue:
         return hashlib.sha256(self.snapshot()).hexdigest()
 
 
-_ABSENT = object()
+_ABSENT = sentinel("_ABSENT")
 
 
 def _same(a: Scalar, b: Scalar) -> bool:

@@ -7,13 +7,10 @@ early as possible, this module and its package import nothing slow, not even typ
 
 import os
 import signal
+lazy from collections.abc import Callable
+lazy from typing import Any
 
 from casty.base.forked_signals import ParentOnlyHandler
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
 
 TERMINATION = tuple(number for number in signal.Signals if number.name in ("SIGTERM", "SIGBREAK"))
 """The signals that request a graceful shutdown. On Windows, another process can send only Ctrl-Break."""

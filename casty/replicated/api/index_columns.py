@@ -16,7 +16,6 @@ from typing import (
     Literal,
     NewType,
     TypeAliasType,
-    Union,  # pyright: ignore[reportDeprecated]
     Unpack,
     cast,
     get_args,
@@ -84,7 +83,7 @@ def _options(hint: Any, aliases: tuple[object, ...] = ()) -> Iterator[Any]:
         yield from _options(arguments[0], aliases)
     elif origin is Literal:
         yield from map(type, arguments)
-    elif origin in (Union, UnionType):  # pyright: ignore[reportDeprecated]
+    elif origin is UnionType:
         for argument in arguments:
             yield from _options(argument, aliases)
     else:

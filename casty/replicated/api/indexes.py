@@ -14,7 +14,6 @@ from typing import (
     Protocol,
     Self,
     TypeAliasType,
-    Union,  # pyright: ignore[reportDeprecated]
     cast,
     final,
     get_args,
@@ -109,7 +108,7 @@ def _row_check(entry: object) -> Check:
     arguments = get_args(entry)
     if isinstance(origin, TypeAliasType):
         return _row_check(value_of(origin) or Any)
-    if origin in (Union, UnionType):  # pyright: ignore[reportDeprecated]
+    if origin is UnionType:
         options = [_row_check(option) for option in arguments]
         return Check(lambda row: any(option.fits(row) for option in options), is_deep=True)
     if isinstance(origin, type) and is_named_tuple(origin):

@@ -9,7 +9,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import partial
 from types import FunctionType, UnionType
-from typing import Annotated, Any, Final, Literal, NewType, TypeAliasType, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, TypeAliasType, get_args, get_origin
 
 from casty.base.annotations import value_of
 from casty.errors import SerializationError
@@ -100,7 +100,7 @@ def _is_scalar(hint: Any, levels: int) -> bool:
         return _is_scalar(hint.__supertype__, levels - 1)
     if origin is Annotated:
         return _is_scalar(get_args(hint)[0], levels - 1)
-    if origin in (Union, UnionType, tuple, frozenset):
+    if origin in (UnionType, tuple, frozenset):
         parts = [part for part in get_args(hint) if part is not ...]
         return bool(parts) and all(_is_scalar(part, levels - 1) for part in parts)
     if isinstance(hint, type):

@@ -59,7 +59,7 @@ def main() -> None:
 def _allow_tracing_hook(suite_pid: int) -> Callable[[], object]:
     """Return a function that lets the suite attach strace to the calling process, as `ptrace.py` explains."""
     try:
-        import ctypes
+        import ctypes  # noqa: PLC0415
 
         prctl = ctypes.CDLL(None).prctl
     except ImportError, OSError, AttributeError:  # the node's Python lacks ctypes, or this is not Linux

@@ -21,7 +21,7 @@ from tests.cluster.calls.targets import (
     run_job,
 )
 
-NO_ITEM = object()
+NO_ITEM = sentinel("NO_ITEM")
 """The result of a call whose iterator ends without an item."""
 
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import casty
@@ -381,6 +380,4 @@ def add_articles(system: casty.DistributedActorSystem, node: Node) -> None:
         members["scale"] = POINTS_PER_SCORE
         members["migrate"] = staticmethod(_migrate_to_points)
     system.replicate(ARTICLE, type("Article", (Article,), members))
-    system.replicate(
-        LIBRARIAN, type("Librarian", (Librarian,), {"node": node, "indexes": MappingProxyType(indexes)})
-    )
+    system.replicate(LIBRARIAN, type("Librarian", (Librarian,), {"node": node, "indexes": frozendict(indexes)}))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from enum import Enum
 from io import BytesIO
 from random import Random
-from types import MappingProxyType, NoneType
+from types import NoneType
 from typing import Any, NamedTuple, override
 
 from casty.raft.events import Connected, Discovered, Event, Persisted, Role, Ticked
@@ -80,9 +80,7 @@ class FixedRandom(Random):
 class StateTable:
     """A table that numbers every server state and message seen so far, and caches the transitions."""
 
-    def __init__(
-        self, options: Options, announced: Mapping[ServerId, ClusterId] = MappingProxyType({})
-    ) -> None:
+    def __init__(self, options: Options, announced: Mapping[ServerId, ClusterId] = frozendict()) -> None:
         """Create an empty table. `announced` gives the cluster id of servers that start as members (FORM-7)."""
         self.options = options
         self._announced = announced

@@ -4,7 +4,10 @@ import asyncio
 import multiprocessing
 import sys
 
+lazy from jupyter_client.manager import KernelManager
+
 from stress.hosts import calls
+lazy from stress.hosts.web_guide import check_views
 
 
 def in_pool(method: str) -> None:
@@ -14,8 +17,6 @@ def in_pool(method: str) -> None:
 
 
 def in_kernel() -> None:
-    from jupyter_client.manager import KernelManager
-
     manager = KernelManager(transport="ipc", ip="kernel")
     manager.start_kernel()
     kernel = manager.client()
@@ -28,8 +29,6 @@ def in_kernel() -> None:
 
 
 def after_web_guide() -> None:
-    from stress.hosts.web_guide import check_views
-
     asyncio.run(check_views())
     while not calls.is_over():
         calls.visit()

@@ -8,6 +8,8 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
+lazy from django.db import connection
+lazy from django.db.migrations.recorder import MigrationRecorder
 
 from stress.hosts import calls
 
@@ -20,9 +22,6 @@ application = get_wsgi_application()
 
 
 def query() -> None:
-    from django.db import connection
-    from django.db.migrations.recorder import MigrationRecorder
-
     recorder = MigrationRecorder(connection)  # it has a model that needs no installed application
     recorder.ensure_schema()
     assert recorder.migration_qs.count() == 0
