@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.commands import run_command
 
-PREVIOUS_MINOR_RELEASE = "HEAD"
+PREVIOUS_MINOR_RELEASE = "e1ecffe8"
 """The last commit of the previous minor version. The first of a major version has none, and names itself."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(3600)]
