@@ -50,7 +50,8 @@ async def test_focus_and_scroll_positions_survive_refreshes_while_jobs_retry():
         port = await system.serve_http(0, browse=True)
         await enqueue(system, "first", Flaky("a" * 20))
         async with page_at(f"http://{port}/") as page:
-            await page.set_viewport_size({"width": 380, "height": 400})
+            await page.set_viewport_size({"width": 900, "height": 300})
+            await page.add_style_tag(content="#failures table { min-width: 200vw; }")  # so that it scrolls
             link = page.locator("#failures").get_by_role("link", name="order/first")
             await link.focus()
             table = page.locator("#failures div:has(> table)")
