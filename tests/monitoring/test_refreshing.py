@@ -4,10 +4,11 @@ import asyncio
 import re
 import shlex
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from playwright.async_api import expect
+from playwright.async_api import Page, expect
 
 from casty import Job, JobContext, ReplicatedActor, ReplicatedContext
 from tests.cli.events import Event, Hold, casty, tell
@@ -40,6 +41,21 @@ class Notes(ReplicatedActor[list[str]]):
 
     async def receive(self, msg: list[str], ctx: ReplicatedContext[list[str]]) -> None:
         self.lines = msg
+
+
+async def freeze_requests(page: Page) -> None:
+    """Make the page's requests hang, as they do on a frozen node, until the page's `thaw()` is called."""
+    await page.evaluate("""() => {
+        const send = fetch;
+        const thawed = new Promise((resolve) => window.thaw = resolve);
+        window.fetch = (path) => thawed.then(() => send(path));
+    }""")
+
+
+async def is_any_text_faded(page: Page) -> bool:
+    return await page.locator("body, body :not(path)").evaluate_all(
+        "elements => elements.some((each) => getComputedStyle(each).opacity < 1)"
+    )
 
 
 @pytest.mark.slow
@@ -143,14 +159,49 @@ async def test_a_view_is_marked_while_requests_hang():
             await page.evaluate("location.hash = 'view=actor&name=event/1'")
             await expect(page.get_by_label("State")).to_contain_text("free99")
             await expect(page.locator("#node")).to_have_text(system.node_id)
-            await page.evaluate("""() => {
-                const send = fetch;
-                const thawed = new Promise((resolve) => window.thaw = resolve);
-                window.fetch = (path) => thawed.then(() => send(path));
-            }""")
+            await freeze_requests(page)
             await expect(page.locator("#stale")).to_contain_text("This node does not answer.")
+            await expect(page.locator("#stale time")).to_have_text(UTC_TIME)
+            assert not await is_any_text_faded(page)
+
+            await page.get_by_role("link", name="jobs", exact=True).click()
+            await expect(page.locator("#view")).to_have_text("This node does not answer.")
             await page.evaluate("thaw()")
+            await expect(page.get_by_label("Job classes")).to_be_visible()
             await expect(page.locator("#stale")).to_be_hidden()
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_overview_of_a_lost_node_stays_readable_and_says_when_it_was_read():
+    read_at = "2030-01-02T03:04:05Z"
+    async with cluster(1) as (system,), page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
+        await page.set_viewport_size({"width": 360, "height": 740})
+        await page.clock.set_fixed_time(datetime.fromisoformat(read_at))
+        await page.reload()
+        for loaded in ("#members table", "#failures h2", "#largest p", "#actors > *", "#busy-notes p"):
+            await expect(page.locator(loaded)).to_be_visible()
+        await expect(page.locator("#summary")).to_contain_text("n1 is the leader.")
+
+        await page.context.set_offline(True)
+        await expect(page.locator("#health")).to_contain_text("does not answer")
+        assert not await is_any_text_faded(page)
+        label = f"Last read at {read_at}"
+        for card in await page.locator("#headline, #failures, #overview section:not(#failures *)").all():
+            await expect(card).to_have_attribute("data-stale", label)
+
+        # Later failures do not advance the time.
+        await page.clock.set_fixed_time(datetime(2031, 1, 1, tzinfo=UTC))
+        await page.wait_for_event("requestfailed", lambda request: request.url.endswith("/cluster"))
+        await page.locator("#events").scroll_into_view_if_needed()
+        await expect(page.locator("#stale")).to_be_in_viewport()
+        await expect(page.locator("#stale time")).to_have_text(read_at)
+        await expect(page.locator("#headline")).to_have_attribute("data-stale", label)
+        await expect(page.locator("#summary")).to_contain_text("n1 is the leader.")
+
+        await page.context.set_offline(False)
+        await expect(page.locator("#stale")).to_be_hidden()
+        await expect(page.locator("[data-stale]")).to_have_count(0)
 
 
 @pytest.mark.slow
@@ -163,10 +214,12 @@ async def test_the_leaders_overview_says_what_it_lacks():
             await expect(page.locator("#failures")).to_contain_text("in a worker process are not listed")
             async with node(system, node_id="web", member=False):
                 await expect(page.locator("#events td").first).to_have_text(UTC_TIME)
+            await expect(page.locator("#members table")).to_be_visible()
             await page.route("**/cluster", lambda route: route.abort())
-            await expect(page.locator(".card.stale #members")).to_be_visible()
+            await expect(page.locator("[data-stale^='Last read at'] #members")).to_be_visible()
+            await expect(page.locator("#stale")).to_be_hidden()
             await page.unroute_all(behavior="ignoreErrors")
-            await expect(page.locator(".card.stale")).to_have_count(0)
+            await expect(page.locator("[data-stale]")).to_have_count(0)
 
 
 @pytest.mark.slow
