@@ -361,6 +361,10 @@ class LinkedHub(hub.Hub, MeshObserver):
                 # The peer forgets this node's subscriptions, even if its own stream goes on.
                 self._sync += 1
                 link.late |= dict.fromkeys(self.audiences, self._sync)
+                if link.incoming is None:
+                    # The peer uses topics, and may have published before it could dial this node. If it has
+                    # stopped, its next process cannot say so, and the messages would vanish without a gap.
+                    self._lost.setdefault(connection.node_id, connection.boot_id)
             if link.incoming is connection:
                 self._end_incoming(link, is_complete=False)
             if link.outgoing is None and link.incoming is None:

@@ -7,7 +7,17 @@ import pytest
 from casty import ActorNotFoundError, MessageTooLargeError, Presence, SerializationError
 from casty.node.address import CLI_ADDRESS
 from tests.cluster.harness import client, pair
-from tests.topics.support import LOST, Headline, gap_counts, headlines, news, publish, rest, spawn_reader
+from tests.topics.support import (
+    LOST,
+    Headline,
+    NewsReader,
+    gap_counts,
+    headlines,
+    news,
+    publish,
+    rest,
+    spawn_reader,
+)
 
 pytestmark = pytest.mark.extended
 
@@ -173,6 +183,23 @@ async def test_gap_follows_the_messages_of_an_unreachable_process_that_is_replac
         await cluster.run_on(there, lambda system: news(system).present())
     await asyncio.sleep(25)
     assert reader.seen == [LOST]
+
+
+@pytest.mark.parametrize("seconds_down", [0.1, 1.5, 2.2])
+async def test_gap_follows_a_publisher_that_restarts_before_it_has_dialed_the_subscriber(cluster, seconds_down):
+    """[TOPIC-2]: In a rolling deploy, a node may stop before its next dial to a restarted one is due."""
+    here, there = await start(cluster)
+    await publish_on(cluster, there, 0)
+    await cluster.stop(here)
+    await asyncio.sleep(seconds_down)
+    reader = NewsReader()
+    await cluster.restart(here, lambda system: system.spawn(lambda: reader))
+    await asyncio.sleep(0.05)
+    await publish_on(cluster, there, 1)
+    await cluster.restart(there)
+    await cluster.run_on(there, lambda system: news(system).present())
+    await asyncio.sleep(25)
+    assert reader.seen in ([LOST], [LOST, Headline(1)])
 
 
 async def test_subscribe_does_not_wait_long_for_a_frozen_peer_and_a_gap_follows(cluster):
