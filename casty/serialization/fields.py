@@ -9,9 +9,9 @@ from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from casty.base._protocol import EXT_SET, EXT_TUPLE, OPTIONAL_BYTES_MAX
-from casty.serialization.constructors import strings_in
 from casty.serialization.dataclass_codec import ABSENT, DataclassCodec, cached_in_codec
 from casty.serialization.field_types import Check, field_checks
+from casty.serialization.migrate_names import named_by_migrate
 from casty.serialization.packing import extension, pack
 from casty.serialization.record_codecs import ConvertedCodec
 from casty.serialization.records import is_model, is_named_tuple
@@ -73,8 +73,7 @@ def describe_in_command(codec: DataclassCodec) -> tuple[Field, ...]:
     A member that lacks the field would skip it. After its upgrade, `migrate` would put another value into its
     snapshot than the other members have read in the log.
     """
-    code = getattr(getattr(codec.cls, "migrate", None), "__code__", None)
-    named = set(strings_in(code))
+    named = named_by_migrate(codec.cls, [field.stored_name for field in describe(codec)])
     return tuple(
         field._replace(default=ABSENT, packed_default=None) if field.stored_name in named else field
         for field in describe(codec)
