@@ -34,7 +34,7 @@ _NODE_FIELDS: Final = ("time", "messages", "failures", "commits", "commit_second
 async def cluster_traffic(parts: Parts) -> dict[str, Any]:
     """Collect every node's message, failure and commit counters, as the response of `/traffic`.
 
-    A non-member node reports only itself.
+    A non-member node reports only itself, and None for "waiting_jobs", because it has no store.
 
     Returns:
         A dict in which "nodes" maps node ids to their traffic (spec MONITOR-1), "missing" lists the nodes
@@ -42,7 +42,7 @@ async def cluster_traffic(parts: Parts) -> dict[str, Any]:
     """
     nodes = {str(parts.node.known_as): read_traffic(parts.raft_host, count_stored_actors(parts))}
     if parts.raft_host.raft is None:
-        return {"nodes": nodes, "missing": [], "waiting_jobs": 0}
+        return {"nodes": nodes, "missing": [], "waiting_jobs": None}
     data = parts.engine.store.data
     waiting_jobs = sum(each["waiting"] for each in job_statistics(data, parts.engine.clock.now()).values())
     hosts = {host for table in tables_in(data).values() for host in table.hosts}

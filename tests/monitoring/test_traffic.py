@@ -73,6 +73,7 @@ async def test_a_follower_counts_the_traffic_of_members_and_hosts_that_have_no_h
         assert sum(node["classes"].get(IT, {}).get("actors", 0) for node in nodes.values()) == 1
         assert (traffic["waiting_jobs"], traffic["missing"]) == (2, [other.node_id])
         assert "it/ann" not in repr(traffic)
+        assert (await traffic_at(host))["waiting_jobs"] is None  # it does not know, so 0 would be wrong
 
 
 @pytest.mark.parametrize(
