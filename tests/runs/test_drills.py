@@ -15,5 +15,10 @@ def test_the_drill_passes(drill: str) -> None:
     run_command(f"python tools/stress {drill}")
 
 
+@pytest.mark.needs("tmpfs")
+def test_five_minutes_of_the_soak_pass() -> None:
+    run_command("python tools/stress soak --seconds 300")
+
+
 def test_the_blocking_client_works_in_django_celery_and_other_hosts() -> None:
     run_command("tools/dev hosts")
