@@ -1,7 +1,7 @@
 """Write the tables of the pages, between `<!-- generated: NAME -->` and `<!-- end -->`.
 
 NAME is one of `frame`, `limits`, `types`, `fields TYPE` (or `fields TYPE.form`), `structs`, `extensions`,
-`errors`, `ask errors`, `rules PAGE`, `example VECTOR-ID`.
+`errors`, `ask errors`, `rules PAGE` (or `rules PAGE ID…`, for one section of it), `example VECTOR-ID`.
 """
 
 import re
@@ -41,7 +41,7 @@ def _made(name: str, protocol: Protocol) -> str:
     if rest and kind == "example":
         return annotated(rest, protocol)
     if rest and kind == "rules":
-        return _rules(protocol, rest)
+        return _rules(protocol, *rest.split())
     if rest and kind == "fields":
         return _fields(dict(protocol.shapes)[rest])
     return _WHOLE[name](protocol)
@@ -127,11 +127,12 @@ def _ask_errors(protocol: Protocol) -> str:
     return _table(("code", "handled?", "raised here as", "meaning"), rows)
 
 
-def _rules(protocol: Protocol, page: str) -> str:
-    rules = [rule for rule in protocol.rules if rule.page == page]
+def _rules(protocol: Protocol, page: str, *ids: str) -> str:
+    """Return the rules of a page that `ids` names, in that order, or else all of its rules."""
+    rules = {rule.id: rule for rule in protocol.rules if rule.page == page}
     if not rules:
         raise LookupError(page)
-    return "\n\n".join(map(_rule, rules))
+    return "\n\n".join(_rule(rules[id]) for id in ids or rules)
 
 
 def _rule(rule: Rule) -> str:

@@ -177,6 +177,7 @@ def test_a_source_that_contradicts_itself_is_refused(old: str, new: str, problem
             "unknown name 'fields NOTHING'",
         ),
         ("<!-- generated: rules nowhere -->\n<!-- end -->", "unknown name 'rules nowhere'"),
+        ("<!-- generated: rules leader VOTE-3 -->\n<!-- end -->", "unknown name 'rules leader VOTE-3'"),
         ("<!-- generated: types -->\n", "needs its <!-- end -->"),
         ("<!-- end -->", "needs its <!-- end -->"),
     ],
@@ -206,7 +207,7 @@ def test_every_rule_has_an_anchor_on_its_page() -> None:
     for rule in RULES.values():
         folder = DOCS / "internals" if rule["page"] == "leader" else SPEC
         page = folder / f"{rule['page']}.md"
-        assert f"\n### {rule['id']}\n" in page.read_text()
+        assert page.read_text().count(f"\n### {rule['id']}\n") == 1, rule["id"]
 
 
 # Schemas.

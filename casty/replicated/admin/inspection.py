@@ -60,7 +60,7 @@ type Report = dict[str, Any]
 """The reply to a read-only operation of `$replicas`."""
 
 type Item = dict[str, Any]
-"""A timer, message, dead letter or job, with the fields of spec REPLICA-12."""
+"""A timer, message, dead letter or job, with the fields of spec REPLICA-12 and those of its kind."""
 
 
 @dataclass(frozen=True)
