@@ -16,8 +16,11 @@ from bench.table import format_duration, title_of
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/performance.md"
+COSTS_PAGE: Final = "tools/bench/sweep/costs.md"
+"""The results of the group `sweep`, which matter to contributors more than to users."""
+PAGES: Final = (PAGE, COSTS_PAGE)
 TABULATED: Final = ("client", "local", "remote", "log", "topics", "tpcc", "sweep", "sizes", "failover", "large")
-"""The groups whose results are stored in `RESULTS`, and shown in `PAGE`. `overload` has only a chart."""
+"""The groups whose results are stored in `RESULTS`, and shown in `PAGES`. `overload` has only a chart."""
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 SWEEP_ROW: Final = re.compile(r"(.+) \((\w+)\), ([\d,]+) items")
@@ -81,7 +84,9 @@ def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
     """Merge the measured groups into `published.json`, and regenerate the chart and the manual's tables."""
     sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8"))
     sections |= {group: section for group, section in measured.items() if group in TABULATED}
-    (root / PAGE).write_text(with_tables((root / PAGE).read_text(encoding="utf-8"), sections), encoding="utf-8")
+    for name in PAGES:
+        page = root / name
+        page.write_text(with_tables(page.read_text(encoding="utf-8"), sections), encoding="utf-8")
     (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     write_chart(sections, root / CHART)
 

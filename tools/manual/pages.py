@@ -22,7 +22,14 @@ from pygments.lexers import TextLexer, find_lexer_class_for_filename
 from manual import api
 
 DOCS = "casty/docs"
-PAGES = (f"{DOCS}/**/*.md", "spec/**/*.md", "conformance/**/*.md", "tools/wire_dump/*.md", "C*.md")
+PAGES = (
+    f"{DOCS}/**/*.md",
+    "spec/**/*.md",
+    "conformance/**/*.md",
+    "tools/bench/sweep/*.md",
+    "tools/wire_dump/*.md",
+    "C*.md",
+)
 INDEXES = ("index.md", "README.md")
 IMAGES = (".svg", ".png")
 
