@@ -9,7 +9,8 @@ values. It omits annotations, which griffe does not compare; `tests/typing` cove
 The check enforces `casty/docs/reference/compatibility.md`. The changelog must list each breaking change:
 
 - under "Breaking changes" in a major release; or
-- under "Breaking changes for safety" in any release, if it closes a security hole or prevents data loss; or
+- under "Breaking changes for safety" in any release, if it closes a security hole or prevents data loss, and in
+  a minor release also if it corrects a wrong result; or
 - in a provisional module, or up to 1.0.0, under "Breaking changes" in a minor release.
 
 Raise the version before you make a major release's changes. One list item must name the object in backticks,

@@ -16,6 +16,29 @@ authority.zip                   0.2, 1.0    the directory of a CA, without and w
 results.zip, baseline.toml      0.1         a run of the conformance suite, and a baseline for `--expect`
 
 `workflows` has the stored workflow instances, and `conversion` has file formats 1 to 4.
+
+To write more data in an old format, check out a commit that wrote it:
+
+Data                            Format                  Commits
+data directories and backups    1, 2, 3 (0.1)           16954a0, 4df2a574, fee5f93
+                                4 (0.2)                 cd9c9952
+                                5 (0.3)                 69fc8431
+                                6 (0.4 to 1.8)          4f6b1dad
+                                7 (2.0)                 7b419f7b
+                                8 (2.1)                 4e9b228a
+the store                       a log of messages (0.1) fee5f93
+                                `$replicas` (0.2)       cd9c9952
+                                4 (0.3, 0.4)            69fc8431, 4f6b1dad
+                                5 (0.5 to 1.8)          13a7c03b
+                                6 (2.0)                 7b419f7b
+archives                        1 (0.5, 0.6 to 1.8)     13a7c03b, fb239de4
+                                2 (2.0)                 7b419f7b
+                                3 (2.1)                 4e9b228a
+workflow instances              1.2, 1.3, 1.4           c097c9ec, efc2d18c, f670a3d6
+                                1.5 to 1.8, 2.0         f658dc3c, 7b419f7b
+directories of certificates     0.2, 1.0                cd9c9952, 85c00da9
+the suite's results             1 (0.1)                 16954a0
+the suite's baselines           0.1                     fee5f93
 """
 
 from collections.abc import Mapping
