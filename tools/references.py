@@ -61,12 +61,28 @@ def _keywords(
     yield from table(("option", "default", "meaning"), rows)
 
 
-def _node_settings() -> Iterator[Sequence[str]]:
+_FOR_TESTS = "for test launchers"
+"""The start of the help of a flag that is not public, and that the manual leaves out."""
+
+_DIFFER_FROM_OPTIONS = {"host", "insecure", "persistence_dir", "port", "snapshot_every"}
+"""The settings of `casty node` whose help adds to the description of the option with the same name."""
+
+
+def _node_settings(*, repeat_option: bool) -> Iterator[Sequence[str]]:
+    """Yield the rows of the settings that only repeat an option of a node, or else of the other settings."""
+    options = {
+        *inspect.signature(ActorSystem).parameters,
+        *inspect.signature(DistributedActorSystem).parameters,
+    }
+    repeating = options - _DIFFER_FROM_OPTIONS
     actions = {action.dest: action for action in _commands(casty.cli.arguments._parser())["node"][0]._actions}
     for name, setting in SETTINGS.items():
+        if (name in repeating) != repeat_option or setting.help.startswith(_FOR_TESTS):
+            continue
         is_set = setting.default not in (None, ()) and setting.default is not False
         default = f"`{setting.default}`" if is_set else ""
-        yield _spelling(actions[name]), f"`{setting.variable}`", default, setting.help
+        names = (_spelling(actions[name]), f"`{setting.variable}`")
+        yield names if repeat_option else (*names, default, setting.help)
 
 
 def options() -> Iterator[str]:
@@ -89,7 +105,9 @@ def options() -> Iterator[str]:
     yield "An unknown key or `CASTY_` variable is refused with status 64, and `connect` raises `ValueError`."
     yield "Kubernetes' service variables are ignored, and so are keys that start with `_`, `$`, `#` or `//`."
     yield "A client accepts all of a node's settings, so the two can share their variables and their file.\n"
-    yield from table(("flag", "variable", "default", "meaning"), _node_settings())
+    yield from table(("flag", "variable", "default", "meaning"), _node_settings(repeat_option=False))
+    yield "\nThe other flags set [the option of the same name](#distributedactorsystem), with its default.\n"
+    yield from table(("flag", "variable"), _node_settings(repeat_option=True))
     yield "\n## `casty_options`\n"
     yield "The module of an [application](../guides/application.md) may define this dict of keyword arguments."
     yield "`casty node` and `casty dev` pass it to `DistributedActorSystem`, and `casty worker` to `connect`."
@@ -119,7 +137,10 @@ def errors() -> Iterator[str]:
     yield "- **yes**: the call took effect or was committed to the log. Do not retry.\n"
     yield "The table shows each class's usual `effect`. Instances can differ, so check the error you catch.\n"
     lines: list[Sequence[str]] = []
+    depths: dict[type[Exception], int] = {}
     for cls, depth in list(_subclasses(CastyError))[1:]:
+        depths.setdefault(cls, depth)  # A class with two bases is listed once, and its meaning names the other.
+    for cls, depth in depths.items():
         effect, meaning = documented[cls.__name__]
         also = "".join(f" (also `{of.__name__}`)" for of in cls.__bases__ if not issubclass(of, CastyError))
         lines.append((f"{'↳&nbsp;' * (depth - 1)}`{cls.__name__}`", effect, meaning + also))
@@ -139,6 +160,7 @@ def _commands(parser: argparse.ArgumentParser) -> dict[str, tuple[argparse.Argum
 def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     hidden = (argparse._HelpAction, argparse._SubParsersAction)
     actions = [each for each in parser._actions if not isinstance(each, hidden)]
+    actions = [each for each in actions if not (each.help or "").startswith(_FOR_TESTS)]
     return [each for each in actions if each.help != argparse.SUPPRESS and each.option_strings != ["--version"]]
 
 
@@ -183,8 +205,10 @@ def _argument_list(subject: str, rows: Sequence[Row], groups: Groups) -> Iterato
             links.append(link)
             rows = [row for row in rows if row not in group]
     if links:
-        yield f"{subject} accepts the {' and the '.join(links)}{', as well as these:' if rows else '.'}"
-    if rows:
+        yield f"{subject} accepts the {' and the '.join(links)}."
+    if len(rows) == 1:  # A table would have more heading than content.
+        yield f"\n- {': '.join(filter(None, rows[0]))}"
+    elif rows:
         yield ""
         yield from table(("argument", "meaning"), rows)
 
@@ -211,9 +235,11 @@ def commands() -> Iterator[str]:
     parsers = {name: subparser for name, (subparser, _) in _commands(parser).items()}
     settings = [each for each in _arguments(parsers["node"]) if each.dest in SETTINGS]
     connection_options = _common_rows([parsers["status"], parsers["erase"]])
+    archive_options = _common_rows([parsers["export"], _commands(parsers["backup"])["list"][0]])
     groups = {
         "[node settings](options.md#casty-node)": [(_spelling(each), _help(each)) for each in settings],
         "[connection options](#connection-options)": connection_options,
+        "[archive options](#archive-options)": archive_options,
     }
     yield "# Commands\n"
     yield "This page collects the `--help` text of `casty`."
@@ -221,6 +247,8 @@ def commands() -> Iterator[str]:
     yield "[`casty-wire-dump`](../../../tools/wire_dump/README.md) have their own pages.\n"
     yield "## Connection options\n"
     yield from table(("argument", "meaning"), connection_options)
+    yield "\n## Archive options\n"
+    yield from table(("argument", "meaning"), archive_options)
     yield from _command(parser.prog, parser, "", groups)
 
 
