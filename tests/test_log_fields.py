@@ -15,8 +15,7 @@ from casty.base.logs import current_node, logger_of
 from casty.testing import Cluster
 from casty.testing.sim.process import Process
 from tests.cluster import harness
-from tests.project.documents import blocks, namespace
-from tests.support import DOCS, ROOT
+from tests.support import ROOT
 
 
 class Failing(Actor[str]):
@@ -96,12 +95,13 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_log_format_from_the_tracing_guide_works_for_casty_and_application_records(
+async def test_a_format_with_defaults_works_for_casty_and_application_records(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    handler = namespace(blocks((DOCS / "operations" / "monitor.md").read_text(encoding="utf-8"))["fields"][0])[
-        "handler"
-    ]
+    handler = logging.StreamHandler()
+    layout = "%(levelname)s node=%(node)s actor=%(actor)s peer=%(peer)s %(message)s"
+    handler.setFormatter(logging.Formatter(layout, defaults={"node": None, "actor": None, "peer": None}))
+    logging.getLogger().addHandler(handler)
     try:
         logging.getLogger("shop").warning("sold out")
         async with ActorSystem() as system:

@@ -74,7 +74,8 @@ class Folder:
     """Stores an archive's objects as files in a local directory. It implements `Bucket`.
 
     The directory must exist, because creating it would hide a missing mount. Its own path may be a symbolic
-    link, but no link inside it is followed (ACTOR-129).
+    link, but no link inside it is followed (ACTOR-129). Every file is reached through its open parent
+    directory, so replacing a chain with a link cannot redirect an operation.
     """
 
     def __init__(self, path: Path, disk: Disk | None = None) -> None:

@@ -3,16 +3,25 @@
 import asyncio
 import re
 import signal
+from contextlib import suppress
 
 import pytest
 
-from casty import CommitUncertainError, DistributedActorSystem
+from casty import CommitUncertainError, DistributedActorSystem, StorageError
 from tests.cluster.harness import free_port
 from tests.examples.terminal import running
 from tests.examples.test_embedded_guide import CODE, ENABLE_LOG, LIKES
-from tests.project.documents import namespace
 
 pytestmark = [pytest.mark.extended, pytest.mark.real_time]
+
+
+async def run_member(system: DistributedActorSystem) -> None:
+    """Start a member as the guide's section "Run a member in your own program" says."""
+    async with system:
+        with suppress(StorageError):
+            await system.wait_ready()
+            print(system.node_id, "has caught up")
+        await system.serve()
 
 
 async def test_a_member_stays_up_if_its_callback_halts_in_the_replay(tmp_path):
@@ -27,7 +36,7 @@ async def test_a_member_stays_up_if_its_callback_halts_in_the_replay(tmp_path):
             await system.append_command("missing")
 
     system = member()
-    serving = asyncio.create_task(namespace(CODE["serve"])["run_member"](system))
+    serving = asyncio.create_task(run_member(system))
     async with asyncio.timeout(30):
         while "cannot apply the log" not in system.health().reason and not serving.done():
             await asyncio.sleep(0.05)

@@ -26,7 +26,41 @@ LOCKS = blocks(GUIDE)["locks"][0]
 MEMBER = blocks(GUIDE)["log"][0]
 VERSION = blocks(GUIDE)["version"][0]
 FOLLOW = blocks(GUIDE)["follow"][0]
-REPLAY = blocks(GUIDE)["replay"][0]
+REPLAY = '''\
+import asyncio
+import shutil
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import casty
+from locks import Acquire, Locks
+
+RECORDING = Path(__file__).with_name("released_log.zip")
+COMMANDS = [Acquire("db", 30.0), Acquire("backup", 3600.0)]
+
+
+async def state_after(folder: Path, commands: Sequence[object] = ()) -> str:
+    """Replay the log in `folder`, execute `commands`, and return the state as text."""
+    locks = Locks()
+    async with casty.embedded(folder / "log", lambda system: system.set_apply_callback(locks.apply)) as system:
+        for command in commands:
+            await system.execute(command)
+    return ascii(locks.expiries)
+
+
+def test_the_released_log_gives_the_same_state(tmp_path: Path) -> None:
+    shutil.unpack_archive(RECORDING, tmp_path)
+    assert asyncio.run(state_after(tmp_path)) == (tmp_path / "state.txt").read_text()
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        state = asyncio.run(state_after(Path(folder), COMMANDS))
+        Path(folder, "state.txt").write_text(state)
+        shutil.make_archive(str(RECORDING.with_suffix("")), "zip", folder)
+'''
+"""The guide's replay test, adapted to `locks.py`, whose state depends on the commands' times."""
 
 
 def import_locks(monkeypatch: pytest.MonkeyPatch, source: str = LOCKS) -> Any:
