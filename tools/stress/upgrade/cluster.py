@@ -1,6 +1,7 @@
 """`Cluster` runs members, a host and clients on two versions of Casty, and checks them."""
 
 import asyncio
+import gzip
 import itertools
 import math
 import re
@@ -11,6 +12,7 @@ from dataclasses import astuple
 from pathlib import Path
 from typing import Any, Final
 
+from casty.archive.decisions import LOG_BYTES_MIN
 from stress.nodes import CheckError, Nodes
 from stress.transfers.accounts import Statement
 from stress.upgrade import access, forwarding, messages, process
@@ -32,7 +34,7 @@ EXPECTED_ACCESS: Final = {
 """What every member must let the holder of each of these certificates do."""
 
 PROGRESS: Final = 5
-"""The number of transfers and of jobs that each client must complete to show progress."""
+"""The number of transfers, of jobs and of workflows that each client must complete to show progress."""
 
 REPLAYS: Final = 10
 """Roughly how many earlier transfers each client resends in a check."""
@@ -186,7 +188,7 @@ class Cluster(Processes):
 
     async def restore_archive(self, version: str) -> None:
         """After `finish`, verify and restore the archive with a version, and compare it with the cluster."""
-        self._check_one_chain()
+        self._check_chains()
         name = f"restored-{version}"
         directory = str(self._nodes.folder / name)
         await self._certificates(version, "issue", "--member", name)
@@ -200,6 +202,32 @@ class Cluster(Processes):
         await self._check_uniqueness(name)
         await self._check_commands([name])
         await self._stop(name)
+
+    async def adopt_execute(self) -> None:
+        """After `finish`, restart the members and call `execute`, which starts the formats of 2.1."""
+        for name in MEMBERS:
+            await self._start_member(name, "new")
+        results: dict[int, int] = {}
+        for name in MEMBERS:
+            await self._wait_until_ready(name)
+            number = len(self._outcomes)
+            results[number] = await self._call(name, "execute", number)
+            self._outcomes[number] = "committed"
+        # The keys must survive in the snapshot of one member, and in the log of another.
+        await self._call(MEMBERS[0], "snapshot")
+        for name in MEMBERS:
+            await self._stop(name, kill=name != MEMBERS[-1])
+            await self._start_member(name, "new")
+            await self._wait_until_ready(name)
+            applied = await self._call(name, "commands")
+            for number, result in results.items():
+                again = await self._call(name, "execute", number)
+                if again != result or applied[result - 1] != number:
+                    raise CheckError(f"command {number} returned {result}, and then {again} on {name}")
+        await self._check_commands(MEMBERS)
+        for name in MEMBERS:
+            await self._stop(name)
+        await self._casty("new", "backup", "verify", str(self._archive))
 
     def _signature(self, name: str) -> str:
         return f"{name} ({self.versions[name]})"
@@ -274,7 +302,7 @@ class Cluster(Processes):
     async def _wait_for_progress(self) -> None:
         self.ledger.read()
         before = self.ledger.completed.copy()
-        stalled = [f"{name}.{kind}" for name in CLIENTS for kind in ("transfers", "charges")]
+        stalled = [f"{name}.{kind}" for name in CLIENTS for kind in ("transfers", "charges", "parcels")]
         async for _ in self._polls(lambda: f"a majority is running, but {', '.join(stalled)} made no progress"):
             self.ledger.read()
             stalled[:] = [file for file in stalled if self.ledger.completed[file] < before[file] + PROGRESS]
@@ -293,7 +321,7 @@ class Cluster(Processes):
                 return
 
     async def _check_archive(self, leader: str, segment_count: int) -> None:
-        """Wait until the archive's only chain has grown beyond `segment_count`, without errors."""
+        """Wait until the archive has grown beyond `segment_count`, without errors."""
         statuses: dict[str, Any] = {}
         async for _ in self._polls(lambda: f"{leader} does not extend the archive: {statuses}"):
             statuses.update({name: await self._call(name, "archive_status") for name in MEMBERS})
@@ -301,16 +329,17 @@ class Cluster(Processes):
             if is_healthy and statuses[leader]["chain"] and self._count_segments() > segment_count:
                 break
             await self._call(leader, "lead")
-        self._check_one_chain()
+        self._check_chains()
 
     def _count_segments(self) -> int:
         return len(list(self._archive.glob("*/log-*")))
 
-    def _check_one_chain(self) -> None:
-        """Raise CheckError if a leader has begun another chain instead of continuing the first."""
-        chains = sorted(backup.parent.name for backup in self._archive.glob("*/backup.casty.gz"))
-        if len(chains) != 1:
-            raise CheckError(f"both versions should write to one chain, but the archive has {chains}")
+    def _check_chains(self) -> None:
+        """Raise CheckError if a leader has begun another chain, although the one before it had room."""
+        *ended, newest = sorted(backup.parent for backup in self._archive.glob("*/backup.casty.gz"))
+        for chain in ended:  # on a busy machine, the drill lasts long enough to fill one
+            if sum(len(gzip.decompress(each.read_bytes())) for each in chain.glob("log-*")) <= LOG_BYTES_MIN:
+                raise CheckError(f"both versions should extend {chain.name}, but one began {newest.name}")
 
     async def _check_certificates(self, leader: str) -> None:
         """Check that every member enforces limits and revocations on clients of both versions.

@@ -1,4 +1,4 @@
-"""The upgrade drill's features: two indexes, and two types of distributed actor."""
+"""The upgrade drill's features: two indexes, a workflow, and two types of distributed actor."""
 
 from functools import partial
 
@@ -6,6 +6,7 @@ import casty
 from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.types import Lease
 from stress.transfers.accounts import Audit, account_class
+from stress.upgrade import parcels
 from stress.upgrade.cards import CARDS, UniqueCard
 
 
@@ -48,10 +49,11 @@ class Room(Actor[None]):
 
 
 def declare(system: DistributedActorSystem) -> None:
-    """Declare the indexed accounts and cards, their inspector and the rooms."""
+    """Declare the indexed accounts and cards, their inspector, the workflow and the rooms."""
     system.replicate("account", IndexedAccount)
     system.replicate("card", UniqueCard)
     system.replicate("inspector", Inspector)
+    parcels.declare(system)
     system.distribute("room", partial(Room, system))
 
 

@@ -25,13 +25,15 @@ class Ledger:
         self.transfers: dict[int, Transfer] = {}
         self.replies: dict[int, Reply] = {}
         self.completed = Counter[str]()
-        """The number of answered transfers or finished jobs in each log file."""
+        """The number of answered transfers, finished jobs or ended workflows in each log file."""
         self._charges: list[str] = []
         self._transfer_lines = Lines(folder, "*.transfers")
         self._charge_lines = Lines(folder, "*.charges")
+        self._parcel_lines = Lines(folder, "*.parcels")
 
     def read(self) -> None:
         """Read the lines that were logged since the last call."""
+        self.completed.update(file for file, _ in self._parcel_lines.read())
         for file, line in self._charge_lines.read():
             self._charges.append(line)
             self.completed[file] += 1

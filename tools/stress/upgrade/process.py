@@ -29,7 +29,7 @@ from casty.cluster.system import parts_of
 from casty.wire import store_formats
 from stress.nodes import EXPECTED, POLL_SECONDS, CheckError, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
-from stress.upgrade import access, features, forwarding
+from stress.upgrade import access, features, forwarding, parcels
 from stress.upgrade.cards import CARDS, Card, UniqueCard, is_taken
 from stress.upgrade.messages import Messenger
 
@@ -162,10 +162,11 @@ class Member(Node):
         system.set_apply_callback(self._apply)
         system.set_snapshot_callbacks(self._save, self._restore)
 
-    def _apply(self, command: str | forwarding.Command) -> None:
+    def _apply(self, command: str | forwarding.Command) -> int:
         if isinstance(command, forwarding.Command):
             self._commands.append(command.number)
             self._commands_from_log.append(command.number)
+        return len(self._commands)
 
     def _save(self) -> bytes:
         return json.dumps([self._signature, self._commands]).encode()
@@ -177,6 +178,12 @@ class Member(Node):
     async def forward(self, numbers: list[int]) -> list[forwarding.Outcome]:
         """Append these commands concurrently with `forward=True`, and return the outcome of each."""
         return await asyncio.gather(*(forwarding.forward(self._system, number) for number in numbers))
+
+    async def execute(self, number: int) -> int:
+        """Execute a command with its idempotency key until it is answered, and return the result."""
+        command = forwarding.Command(number)
+        result: int = await until_answered(partial(self._system.execute, command, idempotency_key=str(number)))
+        return result
 
     async def commands(self) -> list[int]:
         """Return the numbers of all forwarded commands in this member's state."""
@@ -220,7 +227,7 @@ class Member(Node):
 
 
 class Customer(Process):
-    """A client that makes transfers and runs a job worker.
+    """A client that makes transfers, starts and ends workflows, and runs job workers.
 
     It logs each transfer twice: before sending it, and again with the reply.
     """
@@ -232,6 +239,8 @@ class Customer(Process):
         self._is_stopping = False
         client.worker(Charge, partial(charge, Path(f"{files}.charges")), concurrency=2)
         self._lanes = [asyncio.create_task(self._run_lane()) for _ in range(LANES)]
+        client.worker(parcels.Weigh, parcels.weigh)
+        self._parcels = asyncio.create_task(self._send_parcels(client, Path(f"{files}.parcels")))
 
     async def start_duplicates(self) -> None:
         """Keep trying to reuse a card's number, and exit with an error if that ever succeeds."""
@@ -244,7 +253,12 @@ class Customer(Process):
     async def finish(self) -> None:
         """Stop making transfers, and wait for those in flight. The worker keeps running."""
         self._is_stopping = True
+        self._parcels.cancel()
         await asyncio.gather(*self._lanes)
+
+    async def _send_parcels(self, client: Client, log: Path) -> None:
+        with exit_on_error():
+            await parcels.send_parcels(client, log)
 
     async def _try_duplicates(self) -> None:
         with exit_on_error():

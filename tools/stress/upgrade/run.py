@@ -8,11 +8,13 @@ Clients and job workers of both versions run throughout. Each transfer has an id
 transaction between two actors that writes to a table, sends a message, starts a timer and enqueues a job.
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
 One leader is killed with SIGKILL. All nodes also send to each other's ordinary actors throughout.
+The clients keep workflows running across all restarts.
 In each phase and before each restart, the members call `append_command(forward=True)`.
 
 The members have two indexes and an archive, and a non-member node hosts distributed actors too. That host runs
-each version beside members of the other. At the end, both versions verify and restore the archive. Then an
-embedded node is upgraded and rolled back, and the new version restores a backup of the old one.
+each version beside members of the other. At the end, both versions verify and restore the archive, and the
+members begin to use `execute`. Then an embedded node is upgraded and rolled back, and the new version restores
+a backup of the old one.
 
 The cluster uses mutual TLS. The old version issues the certificates, the new one renews some, and each revokes
 one.
@@ -22,6 +24,7 @@ The test fails if, in any phase,
 - a client or worker makes no progress, or a call fails with an error that a restart does not explain;
 - a member or client sees balances that do not match the transfers;
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
+- a workflow ends with the wrong result, or takes a step twice;
 - an ordinary actor receives nothing from another node, or handles a message twice;
 - once all nodes run the new version, a message to an ordinary actor is lost without a dead letter;
 - a transfer that either client resends with its idempotency key gets a different reply;
@@ -30,7 +33,7 @@ The test fails if, in any phase,
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
 - two processes reach different instances of a distributed actor;
-- a leader does not extend the archive's first chain, or the restored data differs from the cluster's;
+- a leader does not extend the archive's current chain, or the restored data differs from the cluster's;
 - a member accepts a revoked certificate, or lets a limited one do more or less than it lists;
 - a process imports any module of Casty from the wrong tree.
 
@@ -102,6 +105,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
                 f"    {members}; {phase.leader} leads; "
                 f"transfers {done['old-client.transfers']} old + {done['new-client.transfers']} new; "
                 f"jobs {done['old-client.charges']} old + {done['new-client.charges']} new; "
+                f"workflows {done['old-client.parcels']} old + {done['new-client.parcels']} new; "
                 f"{time.monotonic() - began:.1f} s",
                 flush=True,
             )
@@ -112,6 +116,8 @@ async def run(folder: Path, old: Path, new: Path) -> None:
         for version in trees:
             print(f"restore the archive with the {version} version", flush=True)
             await cluster.restore_archive(version)
+        print("execute commands on the upgraded members, and kill them in turn", flush=True)
+        await cluster.adopt_execute()
         print("embedded node: open the old version's directory and its backup", flush=True)
         await Embedded(nodes, trees).run()
 
