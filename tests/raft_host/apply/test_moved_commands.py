@@ -167,3 +167,35 @@ async def test_a_forwarded_command_keeps_its_senders_fields(tmp_path, leader):
     for node in ("n1", "n3"):
         assert await cluster.run_on(node, read) == [("n1", "en"), ("n3", "de")]
     assert await cluster.run_on("n2", read) == [("n1",), ("n3",)]
+
+
+REPORTS = """
+from casty import ApplicationError
+@dataclass(frozen=True)
+class Posted:
+    text: str
+class Refused(ApplicationError):
+    pass
+def apply(command: Post) -> Posted:
+    if not command.text:
+        raise Refused
+    return Posted(command.text)
+def setup(system):
+    system.set_apply_callback(apply, clients=True)
+"""
+
+
+@pytest.mark.extended
+async def test_a_client_reads_a_result_and_a_rejection_whose_classes_have_moved(tmp_path):
+    async def execute(system):
+        old = import_module("chat.history")
+        async with cluster.connect() as client:
+            assert await client.execute(old.Post("hello")) == old.Posted("hello")
+            with pytest.raises(old.Refused):
+                await client.execute(old.Post(""))
+
+    for module in ("history", "commands"):
+        version(tmp_path / module, module, POST + REPORTS)
+    cluster = Cluster()
+    await cluster.start(1, Version(tmp_path / "commands", "chat.commands:setup"))
+    await cluster.run_on(await cluster.add_node(Version(tmp_path / "history", "chat")), execute)
