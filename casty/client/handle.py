@@ -5,11 +5,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, overload
 
 from casty.actor import Actor, ActorRef, AnyRequest, Request
-from casty.raft_host.apply.callbacks import LogPosition
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.leases.client import Lease
+lazy from casty.raft_host.apply.callbacks import LogPosition
 
 
 class ClusterHandle(Protocol):

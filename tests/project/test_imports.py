@@ -71,7 +71,8 @@ def test_a_node_imports_what_it_needs_when_it_is_constructed(tmp_path: Path) -> 
     ("code", "left"),
     [
         (NODE, {"casty.archive.archiver", "casty.archive.startup", "casty.monitoring.http"}),  # not configured
-        ("import casty; casty.connect_blocking", {"casty.topics.topic"}),  # only in an annotation
+        # One is only in an annotation. The other is part of the server, which only `commands` needs.
+        ("import casty; casty.connect_blocking", {"casty.topics.topic", "casty.raft_host.apply.callbacks"}),
     ],
     ids=["node", "client"],
 )
