@@ -68,7 +68,7 @@ def describe(codec: DataclassCodec) -> tuple[Field, ...]:
 
 @cached_in_codec
 def describe_in_command(codec: DataclassCodec) -> tuple[Field, ...]:
-    """Like `describe`, but a field that the class's `migrate` names is never optional.
+    """Like `describe`, but a field that the class's `migrate` may set is never optional.
 
     A member that lacks the field would skip it. After its upgrade, `migrate` would put another value into its
     snapshot than the other members have read in the log.

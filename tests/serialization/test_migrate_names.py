@@ -11,13 +11,13 @@ from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 
 MODULE = """
-import dataclasses, datetime, enum, functools, json, logging, types
+import dataclasses, datetime, enum, functools, types
+from decimal import Decimal
 lazy from shop_migrations import fill_lazily
 
 NAME = "b"
 OLD_VALUES = {"b": 7}
-YEAR = datetime.timedelta(days=365)
-logger = logging.getLogger("shop")
+PROXY = types.MappingProxyType(OLD_VALUES)
 
 class Name(enum.Enum):
     B = "b"
@@ -30,9 +30,6 @@ def fill_by_default(stored, name="b"):
 
 def filler(name):
     return lambda stored: stored.setdefault(name, 7)
-
-def strip(stored):
-    return strip(stored) if stored.pop("c", None) else stored
 
 fill_by_closure = filler("b")
 fill_partially = functools.partial(lambda name, stored: stored.setdefault(name, 7), "b")
@@ -66,8 +63,19 @@ SETS_THE_FIELD = [
     "helpers.fill_in(stored)",
     "fill_lazily(stored)",
     "from shop_migrations import fill; fill(stored)",
+    "from .types import fill; fill(stored)",
+    "super().migrate(stored)",
+    "stored = dict(PROXY) | stored",
+    "stored = {name: 7 for name in cls.OLD} | stored",
+    "any(fill(each) for each in [stored])",
+    "stored.setdefault(f'{chr(98)}', 7)",
 ]
-LEAVES_THE_FIELD = ["strip(stored)", "logger.info(json.dumps(stored))", "import decimal", "YEAR.days"]
+LEAVES_THE_FIELD = [
+    "stored.pop('c', None)",
+    "stored['a'] = str(Decimal(stored['a']))",
+    "stored.setdefault('a', datetime.date(2020, 1, 1).isoformat())",
+    "stored = {name: value for name, value in stored.items() if name != 'c'}",
+]
 
 
 def version(new_field: str, statement: str) -> tuple[type, ValueCodec]:
