@@ -10,12 +10,14 @@ import sys
 from collections.abc import Callable, Generator
 from importlib import import_module
 from types import MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-lazy from casty.testing import Cluster
-lazy from casty.testing.virtual_time import Runner
+# pytest reads every attribute of a plugin, so it would run a lazy import in every project's tests.
+if TYPE_CHECKING:
+    from casty.testing import Cluster
+    from casty.testing.virtual_time import Runner
 
 _RUNNER: pytest.StashKey[Callable[[], Runner]] = pytest.StashKey()
 """Stash key for the function that lazily creates the runner shared by a test and its fixtures."""
@@ -41,6 +43,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
 @pytest.fixture
 def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
     """Run an `async def` test and its async fixtures in virtual time, so that sleeps finish instantly."""
+    from casty.testing.virtual_time import Runner  # noqa: PLC0415
+
     item = request.node
     at_end = contextlib.ExitStack()
     test = item.obj
@@ -99,4 +103,6 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 @pytest.fixture
 def cluster(virtual_time: None) -> Cluster:
     """Provide a simulated `casty.testing.Cluster`, and run the test in virtual time."""
+    from casty.testing import Cluster  # noqa: PLC0415
+
     return Cluster()
