@@ -161,6 +161,7 @@ async def test_bad_requests_and_idle_connections_do_not_block_health_probes(
         with pytest.raises(ValueError, match="host:port"):
             await system.serve_http("localhost")
         monkeypatch.setitem(sys.modules, "prometheus_client", None)
+        monkeypatch.delitem(sys.modules, "casty.monitoring.exposition")
         status, text = await get(await system.serve_http(0), "/metrics")
         assert status == 501 and "pip install prometheus-client" in text
 
