@@ -45,17 +45,21 @@ def test_only_an_uncertain_call_may_have_taken_effect_without_an_answer() -> Non
 def test_a_subscriber_may_miss_a_message_only_with_a_gap(events, skipped, repeated) -> None:
     check = TopicCheck()
     for event in events:
-        check.record_gap() if event == "gap" else check.record(1, event)
+        check.record_gap() if event == "gap" else check.record("n1", event)
     assert (len(check.skipped), len(check.repeated)) == (skipped, repeated)
 
 
-def test_members_must_agree_on_the_commands_that_both_have_applied() -> None:
+def test_members_must_agree_on_their_commands_and_hear_each_other() -> None:
     def reports(checksums):
         well = {"is_ready": True, "repeated": [], "skipped": [], "present": ["n1", "n2"]}
+        well |= {"publisher": "p", "received": {"p": 50}}
         return {"n1": well | {"checksums": [[7, 70], [8, 80]]}, "n2": well | {"checksums": checksums}}
 
     assert pending_problems(reports([[8, 80], [9, 90]])) == []
     assert pending_problems(reports([[9, 90]])) == ["n1 and n2 are far apart in the log"]
+    behind = reports([[8, 80]])
+    behind["n2"] |= {"publisher": "q", "received": {"p": 50, "q": 50}}
+    assert pending_problems(behind) == ["the subscriber on n1 lacks the recent messages of n2"]
     with pytest.raises(CheckError, match="different commands"):
         pending_problems(reports([[8, 81]]))
 

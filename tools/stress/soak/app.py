@@ -13,7 +13,6 @@ from zlib import crc32
 from casty import (
     Actor,
     ApplicationError,
-    CastyError,
     Context,
     DistributedActorSystem,
     Done,
@@ -28,6 +27,7 @@ from casty import (
 )
 from casty.types import Lease, LogPosition
 from casty.workflow import Flow, Workflow
+from stress.nodes import EXPECTED
 
 KEY_SECONDS: Final = 300
 """How long idempotency keys and ended workflows are kept. It outlasts a round, and so every retry."""
@@ -105,7 +105,7 @@ class Relay(Actor[Forward]):
                 ctx.reply((self._counts.by_series[msg.command.series], ""))
             else:
                 ctx.reply((await self._node.execute(msg.command, idempotency_key=msg.key), ""))
-        except CastyError as error:
+        except EXPECTED as error:  # any other error fails the ask, and with it the soak
             ctx.reply((0, error.effect))
 
 
@@ -220,19 +220,19 @@ class TopicCheck:
         self.repeated: list[str] = []
         self.skipped: list[str] = []
         """The skips for which no gap has arrived yet."""
-        self._latest: dict[int, tuple[int, int]] = {}
+        self.latest: dict[str, tuple[int, int]] = {}
         """Each publisher's latest number, and the number of gaps at that time."""
 
     def record_gap(self) -> None:
         self.events["gaps"] += 1
         self.skipped.clear()
 
-    def record(self, publisher: int, number: int) -> None:
+    def record(self, publisher: str, number: int) -> None:
         self.events["messages"] += 1
-        previous, gaps = self._latest.get(publisher, (number - 1, 0))
-        text = f"process {publisher} published {number} after {previous}"
+        previous, gaps = self.latest.get(publisher, (number - 1, 0))
+        text = f"{publisher} published {number} after {previous}"
         if number <= previous:
             self.repeated.append(text)
         elif number > previous + 1 and gaps == self.events["gaps"]:
             self.skipped.append(text)
-        self._latest[publisher] = number, self.events["gaps"]
+        self.latest[publisher] = number, self.events["gaps"]

@@ -45,26 +45,27 @@ async def serve(system: DistributedActorSystem, is_member: bool) -> AsyncIterato
         await system.spawn(Relay, system, counts, name="relay")
     system.distribute("room", Room)
     system.worker(Errand, run_errand)
+    publisher = os.urandom(8).hex()
     check = TopicCheck()
     present: list[str] = []
 
     async def publish() -> None:
-        topic = system.topic("numbers", tuple[int, int])
+        topic = system.topic("numbers", tuple[str, int])
         with suppress(SystemStoppedError):
             for number in itertools.count():
-                await topic.publish((os.getpid(), number))
+                await topic.publish((publisher, number))
                 await asyncio.sleep(0.2)
 
     async def subscribe() -> None:
-        async with system.topic("numbers", tuple[int, int]).subscribe(present_as=system.node_id) as events:
+        async with system.topic("numbers", tuple[str, int]).subscribe(present_as=system.node_id) as events:
             async for event in events:
                 match event:
                     case Gap():
                         check.record_gap()
                     case Presence(names=names):
                         present[:] = sorted(names)
-                    case (publisher, number):
-                        check.record(publisher, number)
+                    case (source, number):
+                        check.record(source, number)
 
     def report() -> dict[str, Any]:
         return {
@@ -72,6 +73,8 @@ async def serve(system: DistributedActorSystem, is_member: bool) -> AsyncIterato
             "counts": counts.by_series,
             "checksums": list(counts.checksums.items()),
             "present": present,
+            "publisher": publisher,
+            "received": {source: number for source, (number, _) in check.latest.items()},
             "topic": check.events,
             "repeated": check.repeated[:5],
             "skipped": check.skipped[:5],

@@ -11,8 +11,8 @@ paused or cut off, or their disks are slow or full. The test fails if
 - an acknowledged call is lost or takes effect twice, or one that reported no effect has one;
 - a send, a timer or a job of an acknowledged call does not arrive exactly once;
 - members apply different commands, or a query, the index or the log's reader disagrees with the answers;
-- an actor has two instances, or a fencing token falls;
-- a subscriber gets a message twice, misses one without a gap, or has the wrong names present;
+- an actor's instance answers again after its successor has, or a fencing token falls;
+- a subscriber gets a message twice, skips one without any gap, falls behind, or sees the wrong names;
 - a call fails with an error that no fault explains, or a feature does not recover after a round;
 - the archive does not pass `casty backup verify`;
 - the memory, tasks or open files of the processes that never restart still grow in the second half.
@@ -48,6 +48,9 @@ from stress.soak.plan import FOUNDERS, HOST, NAMES, SURVIVORS, Fault, Kind, Roun
 from stress.soak.traffic import Traffic
 
 WARM_UP_SECONDS: Final = 900
+
+LAG_MAX: Final = 5
+"""How many messages of a topic may be on their way while the nodes are asked for their reports in turn."""
 
 ALLOWED_GROWTH: Final = {"memory": 4 << 20, "tasks": 10, "files": 10}
 """How far a median may rise from the third quarter of the rounds to the fourth."""
@@ -162,6 +165,10 @@ def pending_problems(reports: dict[str, Any]) -> list[str]:
             problems.append(f"{name} is not ready")
         if report["skipped"]:
             problems.append(f"the subscriber on {name} has no gap for {report['skipped']}")
+        for source, own in reports.items():
+            newest = own["received"].get(own["publisher"], 0)
+            if report["received"].get(own["publisher"], -LAG_MAX) <= newest - LAG_MAX or not newest:
+                problems.append(f"the subscriber on {name} lacks the recent messages of {source}")
         if report["present"] != sorted(reports):
             problems.append(f"{name} sees {report['present']} present")
     checksums = {name: dict(report["checksums"]) for name, report in reports.items() if name != HOST}

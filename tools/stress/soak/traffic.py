@@ -118,15 +118,19 @@ class Traffic:
             found.append(f"the tallies have {steps} steps, but the total and the index have {total}")
         return found
 
-    async def _attempt[T](self, lane: str, call: Callable[[], Awaitable[T]]) -> T | CastyError:
-        """Pause, make a call, and return its answer, or its error if a fault can explain that."""
+    async def _attempt[T](self, lane: str | None, call: Callable[[], Awaitable[T]]) -> T | CastyError:
+        """Pause, make a call, and return its answer, or its error if a fault can explain that.
+
+        An answer counts as progress of `lane`, if that is given.
+        """
         await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
         try:
             answer = await call()
         except EXPLAINED as error:
             self.errors[type(error).__name__] += 1
             return error
-        self.answers[lane] += 1
+        if lane is not None:
+            self.answers[lane] += 1
         return answer
 
     async def _count(self, increment: Increment, lane: str, *, is_in_log: bool, has_keys: bool) -> None:
@@ -175,7 +179,7 @@ class Traffic:
         return self._client.ref(f"room/{key}", Room)
 
     async def _visit(self, find: Callable[[], Awaitable[ActorRef[Visit]]], lane: str) -> None:
-        """Check that an actor has one instance at a time, which handles each call at most once and in order."""
+        """Check that no replaced instance of an actor answers, and that calls run at most once and in order."""
 
         async def visit(number: int) -> tuple[int, bytes, int]:
             room = await find()
@@ -225,7 +229,7 @@ class Traffic:
     async def _follow_commands(self, lane: str) -> None:
         """Keep a copy of the counts from the log's commands, and compare it with the members' state."""
         while True:
-            start = await self._attempt(lane, partial(self._client.execute, GetCounts()))
+            start = await self._attempt(None, partial(self._client.execute, GetCounts()))
             if isinstance(start, CastyError):
                 continue
             with suppress(CursorExpiredError):
@@ -236,7 +240,7 @@ class Traffic:
         copy = Counter(counts)
         async with aclosing(self._client.commands(after=index)) as commands:
             while True:
-                state = await self._attempt(lane, partial(self._client.execute, GetCounts()))
+                state = await self._attempt(None, partial(self._client.execute, GetCounts()))
                 if isinstance(state, CastyError):
                     continue
                 counts, index = state
@@ -247,6 +251,7 @@ class Traffic:
                         copy[command.series] += 1
                 if copy != Counter(counts):
                     raise CheckError(f"at entry {index}, the reader's copy is {copy}; expected {counts}")
+                self.answers[lane] += 1
                 await asyncio.sleep(1)
 
     async def _follow_changes(self, lane: str) -> None:
