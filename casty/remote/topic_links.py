@@ -347,7 +347,11 @@ class LinkedHub(hub.Hub, MeshObserver):
 
     @override
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        if message.stopped and connection.node_id not in self._links and connection.node_id not in self._lost:
+        if not message.stopped or connection.node_id in self._lost:
+            return
+        # A peer that has begun no stream cannot end it. Its messages are missed only if somebody subscribes.
+        link = self._links.get(connection.node_id)
+        if link is None or (link.incoming is None and not self.audiences):
             self._silent[connection.node_id] = connection.boot_id
 
     @override
@@ -361,7 +365,7 @@ class LinkedHub(hub.Hub, MeshObserver):
                 # The peer forgets this node's subscriptions, even if its own stream goes on.
                 self._sync += 1
                 link.late |= dict.fromkeys(self.audiences, self._sync)
-                if link.incoming is None:
+                if link.incoming is None and self._silent.get(connection.node_id) != connection.boot_id:
                     # The peer uses topics, and may have published before it could dial this node. If it has
                     # stopped, its next process cannot say so, and the messages would vanish without a gap.
                     self._lost.setdefault(connection.node_id, connection.boot_id)

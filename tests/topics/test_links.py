@@ -202,6 +202,23 @@ async def test_gap_follows_a_publisher_that_restarts_before_it_has_dialed_the_su
     assert reader.seen in ([LOST], [LOST, Headline(1)])
 
 
+@pytest.mark.parametrize("seconds_down", [0.1, 1.5, 2.2])
+async def test_no_gap_follows_a_publisher_that_stopped_before_the_subscription_began(cluster, seconds_down):
+    """[TOPIC-2]: It has not dialed the subscriber's node either, but nobody there could miss a message."""
+    here, there = await start(cluster)
+    await publish_on(cluster, there, 0)
+    await cluster.stop(here)
+    await asyncio.sleep(seconds_down)
+    await cluster.restart(here)
+    subscribing = asyncio.create_task(cluster.run_on(here, spawn_reader))  # it waits for the link
+    await asyncio.sleep(0.05)
+    await cluster.restart(there)
+    reader = await subscribing
+    await publish_on(cluster, there, 1)
+    await asyncio.sleep(25)
+    assert reader.seen == [Headline(1)]
+
+
 async def test_subscribe_does_not_wait_long_for_a_frozen_peer_and_a_gap_follows(cluster):
     """[TOPIC-2]"""
     here, there = await start(cluster)
