@@ -29,7 +29,7 @@ def mounted(places: Iterable[Path]) -> Iterator[None]:
         for place in places:
             place.mkdir()
             _mount(place, f"size={DISK_BYTES}")
-            stack.callback(subprocess.run, ["umount", "-n", place], check=True)
+            stack.callback(subprocess.check_call, ["umount", "-n", str(place)])
             stack.callback(shutil.copytree, place, place.with_suffix(".kept"))
         yield
 

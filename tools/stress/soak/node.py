@@ -45,6 +45,7 @@ async def serve(system: DistributedActorSystem, is_member: bool) -> AsyncIterato
         await system.spawn(Relay, system, counts, name="relay")
     system.distribute("room", Room)
     system.worker(Errand, run_errand)
+    name = str(system.node_id)
     publisher = os.urandom(8).hex()
     check = TopicCheck()
     present: list[str] = []
@@ -57,7 +58,7 @@ async def serve(system: DistributedActorSystem, is_member: bool) -> AsyncIterato
                 await asyncio.sleep(0.2)
 
     async def subscribe() -> None:
-        async with system.topic("numbers", tuple[str, int]).subscribe(present_as=system.node_id) as events:
+        async with system.topic("numbers", tuple[str, int]).subscribe(present_as=name) as events:
             async for event in events:
                 match event:
                     case Gap():

@@ -54,6 +54,8 @@ class Series:
     acknowledged: int = 0
     is_uncertain: bool = False
     """Whether one more call may have taken effect. The lane then begins another series."""
+    is_retrying: bool = False
+    """Whether a call with a key has failed. It must be repeated, even if the traffic is stopping."""
 
     def admits(self, count: int) -> bool:
         return self.acknowledged <= count <= self.acknowledged + self.is_uncertain
@@ -137,15 +139,14 @@ class Traffic:
         while not self.is_stopping:
             name = f"{lane}-{len(self._series)}"
             series = self._series[name] = Series(is_in_log)
-            is_retrying = False
-            while is_retrying or not (self.is_stopping or series.is_uncertain):
+            while series.is_retrying or not (self.is_stopping or series.is_uncertain):
                 key = f"{name}-{series.acknowledged}" if has_keys else None
                 count = await self._attempt(lane, partial(increment, name, key))
                 if isinstance(count, CastyError):
-                    is_retrying = has_keys
+                    series.is_retrying = has_keys
                     series.is_uncertain = not has_keys and count.effect != "no"
                 elif count == series.acknowledged + 1:
-                    is_retrying = False
+                    series.is_retrying = False
                     series.acknowledged = count
                 else:
                     raise CheckError(f"{name} went from {series.acknowledged} to {count} in one call")
