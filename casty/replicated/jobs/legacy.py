@@ -1,4 +1,4 @@
-"""Reads the jobs of store format 4 that have no job key (spec JOB-3). Pure.
+"""Reads the jobs of store format 4 that have no job key. Pure.
 
 Jobs are converted one at a time as they are used, so a large backlog needs no large transaction.
 

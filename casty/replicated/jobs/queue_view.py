@@ -90,7 +90,7 @@ class StoredQueue:
         return cast("bytes", unpack(split_row(row)[0]))
 
     def statistics(self, now: int) -> JobStatistics:
-        """Return the queue's statistics (spec REPLICA-12). `now` is the log's time in milliseconds."""
+        """Return the queue's statistics. `now` is the log's time in milliseconds."""
         counts = self._value("counts")
         states = self._oldest_and_started()
         pauses = Pauses.of(self._data)

@@ -1,4 +1,4 @@
-"""Defines how secondary indexes are laid out as keys and values in the store (spec REPLICA-6). No I/O.
+"""Defines how secondary indexes are laid out as keys and values in the store (spec REPLICA-18). No I/O.
 
 Key                                Value
 b type 0 index                     the revision of the index's last change, and its `IndexState`
