@@ -66,7 +66,7 @@ def test_members_must_agree_on_their_commands_and_hear_each_other() -> None:
 
 def test_steady_growth_is_a_leak_but_warming_up_or_a_spike_is_not() -> None:
     def samples(mebibytes):
-        return [{"memory": each << 20, "tasks": 10, "files": 20} for each in mebibytes]
+        return [{"KiB": each << 10, "objects": 500_000, "tasks": 10, "files": 20} for each in mebibytes]
 
-    assert leaks(samples(range(100, 140))) == ["memory"]
+    assert leaks(samples(range(100, 140))) == ["KiB"]
     assert leaks(samples([*range(100, 120), *[120] * 19, 200])) == []

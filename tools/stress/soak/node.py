@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -28,7 +29,12 @@ from stress.soak.app import (
 def usage() -> dict[str, int]:
     """Return what this process could leak."""
     process = psutil.Process()
-    return {"memory": process.memory_info().rss, "tasks": len(asyncio.all_tasks()), "files": process.num_fds()}
+    return {
+        "KiB": process.memory_info().rss >> 10,
+        "objects": sys.getallocatedblocks(),  # if only the memory grows, the heap may just be fragmented
+        "tasks": len(asyncio.all_tasks()),
+        "files": process.num_fds(),
+    }
 
 
 @asynccontextmanager

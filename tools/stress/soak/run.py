@@ -15,10 +15,11 @@ paused or cut off, or their disks are slow or full. The test fails if
 - a subscriber gets a message twice, skips one without any gap, falls behind, or sees the wrong names;
 - a call fails with an error that no fault explains, or a feature does not recover after a round;
 - the archive does not pass `casty backup verify`;
-- the memory, tasks or open files of the processes that never restart still grow in the second half.
+- the memory, objects, tasks or open files of the processes that never restart still grow in the second half.
 
 Buffers take about 15 minutes to fill, so a run that is shorter than 30 minutes only reports the memory.
-Before a release, run it with `--seconds 3600`. It needs Linux with user namespaces.
+Before a release, run it with `--seconds 3600` on an idle machine, because the memory follows the highest rate
+of calls so far. It needs Linux with user namespaces.
 """
 
 import argparse
@@ -52,7 +53,7 @@ WARM_UP_SECONDS: Final = 900
 LAG_MAX: Final = 5
 """How many messages of a topic may be on their way while the nodes are asked for their reports in turn."""
 
-ALLOWED_GROWTH: Final = {"memory": 4 << 20, "tasks": 10, "files": 10}
+ALLOWED_GROWTH: Final = {"KiB": 4 << 10, "objects": 50_000, "tasks": 10, "files": 10}
 """How far a median may rise from the third quarter of the rounds to the fourth."""
 
 
@@ -260,7 +261,7 @@ async def run(folder: Path, plan: Iterable[Round]) -> None:
                 for name in SURVIVORS:
                     samples[name].append(reports[name]["usage"])
                 samples["client"].append(usage())
-                memory = ", ".join(f"{name} {each[-1]['memory'] >> 20} MiB" for name, each in samples.items())
+                memory = ", ".join(f"{name} {each[-1]['KiB'] >> 10} MiB" for name, each in samples.items())
                 print(f"    {time.monotonic() - began:.0f} s, {traffic.answers.total():,} answers; {memory}")
             traffic.is_stopping = True
         await _audit(cluster, traffic)
@@ -279,10 +280,8 @@ async def run(folder: Path, plan: Iterable[Round]) -> None:
 
 def _check_usage(samples: dict[str, list[dict[str, int]]], *, has_warmed_up: bool) -> None:
     for name, each in samples.items():
-        memory = [round(median / (1 << 20)) for median in quarters(each, "memory")]
-        print(
-            f"{name} by quarter: {memory} MiB, tasks {quarters(each, 'tasks')}, files {quarters(each, 'files')}"
-        )
+        medians = (f"{resource} {[*map(round, quarters(each, resource))]}" for resource in ALLOWED_GROWTH)
+        print(f"{name} by quarter: {', '.join(medians)}")
     if has_warmed_up:
         growing = {name: found for name, each in samples.items() if (found := leaks(each))}
         if growing:
