@@ -258,10 +258,11 @@ async def run(folder: Path, plan: Iterable[Round]) -> None:
                 async with new_client() as visitor:  # a member must also forget the clients that have left
                     await until_answered(partial(visitor.ref("total/main", Total).ask, Read()))
                 faults.update(fault.kind for fault in planned.faults)
-                for name in SURVIVORS:
-                    samples[name].append(reports[name]["usage"])
-                samples["client"].append(usage())
-                memory = ", ".join(f"{name} {each[-1]['KiB'] >> 10} MiB" for name, each in samples.items())
+                usages = {name: reports[name]["usage"] for name in SURVIVORS} | {"client": usage()}
+                if len(cluster.members) == len(FOUNDERS):  # a learner's connections would look like a leak
+                    for name, each in usages.items():
+                        samples[name].append(each)
+                memory = ", ".join(f"{name} {each['KiB'] >> 10} MiB" for name, each in usages.items())
                 print(f"    {time.monotonic() - began:.0f} s, {traffic.answers.total():,} answers; {memory}")
             traffic.is_stopping = True
         await _audit(cluster, traffic)
