@@ -49,10 +49,11 @@ class Rollout:
 
     async def start(self, release: Release) -> None:
         self.release = release
-        on_dead_letter = self.traffic.dead_letters.append
+        # By default, spawning `Caller` would trust all tests, whose classes share names with those that move.
+        options = {"trusted_modules": ["boxoffice"], "on_dead_letter": self.traffic.dead_letters.append}
         setup = partial(self.set_up, release)
-        self.system = await self.cluster.start(3, setup, kept_entries=0, on_dead_letter=on_dead_letter)
-        assert await self.cluster.add_node(setup, on_dead_letter=on_dead_letter) == SERVER
+        self.system = await self.cluster.start(3, setup, kept_entries=0, **options)
+        assert await self.cluster.add_node(setup, **options) == SERVER
         await self.let_all_call()
         await self.take_snapshot(self.with_old_snapshot)
 
