@@ -316,7 +316,7 @@ async def test_tracing_guide_example_uses_the_global_tracer_provider(
 ) -> None:
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
     page = blocks((DOCS / "operations" / "monitor.md").read_text(encoding="utf-8"))
-    assert page.keys() == {"context", "spans", "fields"}  # test_pages.py finds the tests of the others
+    assert page.keys() == {"context", "spans"}  # test_pages.py finds the test of the other
     async with namespace(page["spans"][0])["create_system"]() as system:
         await (await system.spawn(Mail, name="mail")).ask("hello")
     assert traces.paths() == ["ask mail > process mail"]
