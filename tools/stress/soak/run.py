@@ -206,7 +206,7 @@ async def _scrape(address: str) -> None:
 
 
 def _casty(*arguments: str | Path) -> None:
-    done = subprocess.run([sys.executable, "-m", "casty", *arguments], capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-m", "casty", *arguments], capture_output=True, encoding="utf-8")
     if done.returncode:
         raise CheckError(
             f"`casty {arguments[0]}` exited with status {done.returncode}: {done.stdout}{done.stderr}"

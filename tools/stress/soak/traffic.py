@@ -139,7 +139,7 @@ class Traffic:
         while not self.is_stopping:
             name = f"{lane}-{len(self._series)}"
             series = self._series[name] = Series(is_in_log)
-            while series.is_retrying or not (self.is_stopping or series.is_uncertain):
+            while series.is_retrying or not (series.is_uncertain or self.is_stopping):
                 key = f"{name}-{series.acknowledged}" if has_keys else None
                 count = await self._attempt(lane, partial(increment, name, key))
                 if isinstance(count, CastyError):
