@@ -13,7 +13,7 @@ from typing import Any, Final
 from casty.serialization.constructors import strings_in
 
 _OPAQUE: Final = frozenset({"IMPORT_NAME", "FORMAT_SIMPLE", "FORMAT_WITH_SPEC"})
-"""The instructions of imports and f-strings, either of which can supply a name that is no literal."""
+"""The bytecode instructions of imports and f-strings, with which `migrate` could hide a field's name."""
 
 
 def named_by_migrate(cls: object, fields: Collection[str]) -> Collection[str]:

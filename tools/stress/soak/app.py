@@ -1,4 +1,4 @@
-"""The application of the soak. It only counts, so its data stays bounded, and any growth of memory is a leak.
+"""The actors and commands of the soak test. They only count, so that their data stays bounded.
 
 A *series* is a counter with one caller. A lost or repeated call shows in the next reply of its series.
 """

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 NAMES: Final = ("n1", "n2", "n3", "n4", "n5")
 FOUNDERS: Final = frozenset(NAMES[:3])
 HOST: Final = "host"
-"""A non-member node."""
+"""The name of the node that hosts distributed actors and a job worker, but takes no part in Raft."""
 
 SURVIVORS: Final = ("n1", HOST)
 """These processes are never ended or removed, because a restart would hide a leak."""

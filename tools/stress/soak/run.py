@@ -183,7 +183,7 @@ def pending_problems(reports: dict[str, Any]) -> list[str]:
 
 
 def quarters(samples: Sequence[dict[str, int]], resource: str) -> list[float]:
-    """Return the median use of a resource in each quarter of the samples."""
+    """Split a process's usage samples into four periods, and return each period's median of `resource`."""
     parts = batched(samples, -(-len(samples) // 4))
     return [statistics.median(sample[resource] for sample in part) for part in parts]
 

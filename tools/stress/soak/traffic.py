@@ -1,4 +1,4 @@
-"""`Traffic` calls every feature of the soak's application, one *lane* for each, and checks every answer."""
+"""The soak test's callers. Each is a task, called a *lane*, that uses one feature and checks its answers."""
 
 import asyncio
 import itertools

@@ -204,7 +204,7 @@ class Cluster(Processes):
         await self._stop(name)
 
     async def adopt_execute(self) -> None:
-        """After `finish`, restart the members and call `execute`, which starts the formats of 2.1."""
+        """Restart the upgraded members, and check that `execute` keeps its results across their restarts."""
         for name in MEMBERS:
             await self._start_member(name, "new")
         results: dict[int, int] = {}

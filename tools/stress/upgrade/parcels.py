@@ -13,7 +13,7 @@ from casty.workflow import Flow, Workflow
 from stress.nodes import CheckError, until_answered
 
 WAITING: Final = 30
-"""The number of each client's instances that are between their first step and their last."""
+"""The number of unfinished workflows that each client keeps, so that every restart interrupts some."""
 
 PAUSE_SECONDS: Final = 0.3
 
