@@ -1,19 +1,19 @@
 """Decides which fields a class's `migrate` may set, without running it.
 
 Following it into helpers and constants would mean searching the application's data, and would still miss some.
-So a `migrate` that depends on anything but its own literals and the standard library may set every field.
+So a `migrate` may set every field if it uses the application's other code or data, or if it could build a name.
 """
 
 import dis
 import sys
 from collections.abc import Collection, Iterator
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any, Final
 
 from casty.serialization.constructors import strings_in
 
-_OPAQUE: Final = frozenset({"IMPORT_NAME", "FORMAT_SIMPLE", "FORMAT_WITH_SPEC"})
-"""The bytecode instructions of imports and f-strings, with which `migrate` could hide a field's name."""
+_OPAQUE: Final = frozenset({"IMPORT_NAME", "FORMAT_SIMPLE", "FORMAT_WITH_SPEC", "BINARY_SLICE", "BUILD_SLICE"})
+"""The bytecode instructions of imports, f-strings and slices, which could hide a field's name."""
 
 
 def named_by_migrate(cls: object, fields: Collection[str]) -> Collection[str]:
@@ -33,7 +33,7 @@ def _is_self_contained(function: FunctionType, *, is_bound: bool) -> bool:
         return False
     code = function.__code__
     for instruction in _instructions(code):
-        if instruction.opname in _OPAQUE:
+        if _could_build_a_name(instruction):
             return False
         name: Any = instruction.argval
         if instruction.opname == "LOAD_GLOBAL" and not _is_standard(function.__globals__.get(name, object)):
@@ -45,6 +45,16 @@ def _is_self_contained(function: FunctionType, *, is_bound: bool) -> bool:
     return True
 
 
+def _could_build_a_name(instruction: dis.Instruction) -> bool:
+    match instruction.opname:
+        case "LOAD_ATTR":
+            return instruction.argval not in vars(dict)
+        case "BINARY_OP":
+            return instruction.argrepr in ("+", "+=", "%", "%=")
+        case _:
+            return instruction.opname in _OPAQUE or type(instruction.argval) is slice
+
+
 def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
     yield from dis.get_instructions(code)
     for constant in code.co_consts:
@@ -53,9 +63,8 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
 
 
 def _is_standard(value: object) -> bool:
-    """Return whether a value is a module, class or function of the standard library."""
+    """Return whether a value is a class of the standard library, or one of its functions written in C."""
     kind = type(value)  # `isinstance` would run a lazy import
-    if not issubclass(kind, ModuleType | type | FunctionType | BuiltinFunctionType):
+    if not issubclass(kind, type | BuiltinFunctionType):
         return False
-    module = getattr(value, "__name__" if kind is ModuleType else "__module__", None)
-    return str(module).partition(".")[0] in sys.stdlib_module_names
+    return str(getattr(value, "__module__", None)).partition(".")[0] in sys.stdlib_module_names

@@ -11,8 +11,10 @@ from casty.serialization.registry import TypeRegistry
 from casty.serialization.value_codec import CodecMode, ValueCodec
 
 MODULE = """
-import dataclasses, datetime, enum, functools, types
+import dataclasses, enum, functools, re, types
+from datetime import date
 from decimal import Decimal
+from re import sub
 lazy from shop_migrations import fill_lazily
 
 NAME = "b"
@@ -69,11 +71,20 @@ SETS_THE_FIELD = [
     "stored = {name: 7 for name in cls.OLD} | stored",
     "any(fill(each) for each in [stored])",
     "stored.setdefault(f'{chr(98)}', 7)",
+    "for prefix in ('', 'x'): stored[prefix + chr(98)] = 7",
+    "stored['%c' % 98] = 7",
+    "stored['{:c}'.format(98)] = 7",
+    "stored['B'.lower()] = 7",
+    "for name in ('old_b', 'old_c'): stored[name[4:]] = 7",
+    "for name in ('old_b', 'old_c'): stored[name[len('old_'):]] = 7",
+    "stored[re.sub('old_', '', 'old_b')] = 7",
+    "stored[sub('old_', '', 'old_b')] = 7",
 ]
 LEAVES_THE_FIELD = [
     "stored.pop('c', None)",
     "stored['a'] = str(Decimal(stored['a']))",
-    "stored.setdefault('a', datetime.date(2020, 1, 1).isoformat())",
+    "stored.setdefault('a', str(date(2020, 1, 1)))",
+    "stored['a'] = stored.pop('c', 1) * 100",
     "stored = {name: value for name, value in stored.items() if name != 'c'}",
 ]
 
