@@ -206,6 +206,20 @@ async def test_the_overview_of_a_lost_node_stays_readable_and_says_when_it_was_r
 
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
+async def test_a_non_member_does_not_take_silence_for_an_empty_cluster():
+    async with (
+        cluster(1) as (system,),
+        node(system, node_id="web", member=False) as web,
+        page_at(f"http://{await web.serve_http(0)}/") as page,
+    ):
+        await expect(page.locator("#jobs")).to_have_text("None.")
+        await system.shutdown()
+        for table in ("#members", "#jobs"):
+            await expect(page.locator(table)).to_have_text("Unknown, because no member answers.")
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
 async def test_the_leaders_overview_says_what_it_lacks():
     async with running_shop() as system:
         port = await system.serve_http(0, browse=True)
