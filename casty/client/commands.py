@@ -1,9 +1,9 @@
 """A client's calls to the log."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, override
 
-from casty.errors import ApplicationError, ResultLostError
 from casty.node.endpoint import Endpoint
 from casty.raft_host.calls.command_client import CommandClient, result_in
 from casty.raft_host.calls.leader_route import LeaderRoute
@@ -21,9 +21,5 @@ class ClientCommands(CommandClient):
 
     @override
     async def _result(self, status: str, data: bytes) -> Any:
-        while True:
-            try:
-                return result_in(self._actors.distributed_replies, status, data)
-            except ResultLostError, ApplicationError:
-                if not await self._actors.name_collisions.learn():
-                    raise
+        decode = partial(result_in, self._actors.distributed_replies, status, data)
+        return await self._actors.name_collisions.decoded(decode)

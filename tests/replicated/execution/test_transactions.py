@@ -278,7 +278,7 @@ async def test_caller_without_the_error_class_gets_plain_application_error(
             await client.ref("it").ask(message, idempotency_key="k")
         assert caught.typename == name
         kinds[0].__qualname__ = "NewError"
-    assert "the class of an actor's ApplicationError was dropped" in caplog.text
+    assert "the class of an ApplicationError was dropped" in caplog.text
     with pytest.raises(TypeError, match="must not be frozen"):
         FrozenError()
 
