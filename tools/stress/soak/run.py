@@ -14,6 +14,7 @@ paused or cut off, or their disks are slow or full. The test fails if
 - an actor's instance answers again after its successor has, or a fencing token falls;
 - a subscriber gets a message twice, skips one without any gap, falls behind, or sees the wrong names;
 - a call fails with an error that no fault explains, or a feature does not recover after a round;
+- a call fails at all, such as by a timeout, between that recovery and the next round;
 - the archive does not pass `casty backup verify`;
 - the memory, objects, tasks or open files of the processes that never restart still grow in the second half.
 
@@ -152,6 +153,16 @@ class Cluster:
                     break
         return reports
 
+    async def stay_calm(self, traffic: Traffic) -> dict[str, Any]:
+        """Let every lane make calls that must succeed, and return the nodes' reports."""
+        traffic.is_calm = True
+        reports = await self.wait_for_recovery(traffic)
+        traffic.is_calm = False
+        async for _ in polls(lambda: f"{traffic.calm_calls} calls hang without a fault"):
+            if not traffic.calm_calls:
+                break
+        return reports
+
     async def reports(self) -> dict[str, Any]:
         return {name: await self._nodes.report(name) for name in (*sorted(self.members), HOST)}
 
@@ -253,7 +264,8 @@ async def run(folder: Path, plan: Iterable[Round]) -> None:
             await cluster.wait_for_recovery(traffic)
             for planned in plan:
                 await cluster.run_round(planned, operator)
-                reports = await cluster.wait_for_recovery(traffic)
+                await cluster.wait_for_recovery(traffic)
+                reports = await cluster.stay_calm(traffic)
                 await _scrape(reports[SURVIVORS[0]]["http"])
                 async with new_client() as visitor:  # a member must also forget the clients that have left
                     await until_answered(partial(visitor.ref("total/main", Total).ask, Read()))

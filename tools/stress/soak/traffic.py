@@ -69,6 +69,10 @@ class Traffic:
         """The number of answers in each lane."""
         self.errors = Counter[str]()
         self.is_stopping = False
+        self.is_calm = False
+        """Whether the cluster has recovered from all faults. A call that begins meanwhile must succeed."""
+        self.calm_calls = 0
+        """The number of such calls in flight. The next fault must wait for them."""
         self._client = client
         self._node = node
         self._members = members
@@ -126,11 +130,17 @@ class Traffic:
         An answer counts as progress of `lane`, if that is given.
         """
         await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
+        is_calm = self.is_calm
+        self.calm_calls += is_calm
         try:
             answer = await call()
         except EXPLAINED as error:
+            if is_calm:
+                raise CheckError(f"a call of {lane or 'commands'} failed without a fault: {error!r}") from error
             self.errors[type(error).__name__] += 1
             return error
+        finally:
+            self.calm_calls -= is_calm
         if lane is not None:
             self.answers[lane] += 1
         return answer
