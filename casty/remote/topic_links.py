@@ -159,7 +159,7 @@ class LinkedHub(hub.Hub, MeshObserver):
                 if connection.is_open and not has_begun and not has_stopped:
                     self._silent[connection.node_id] = connection
             else:
-                if connection.node_id not in self._silent:
+                if self._silent.get(connection.node_id) != connection.boot_id:
                     self._open(connection)
 
     def _open(self, heard_on: Connection) -> None:
@@ -268,6 +268,9 @@ class LinkedHub(hub.Hub, MeshObserver):
         link = self._links.get(connection.node_id)
         if asker is not None:
             if self.is_closed:
+                # A refusal alone would say that the peer has missed nothing. A stream without `close` is a gap.
+                if self._published and (link is None or not link.is_live):
+                    connection.send(self._frame("open"))
                 return False
             asker.reply(None)
             self._open(connection)

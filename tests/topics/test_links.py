@@ -246,3 +246,68 @@ async def test_message_that_cannot_be_sent_reaches_nobody():
             await publish(here, 2, body=bytes(1 << 16))
         await publish(here, 3)
         assert await rest(near) == await rest(far) == headlines(3)
+
+
+def hosts_of(cluster, *nodes):
+    return [str(cluster.systems[node].listen).rpartition(":")[0] for node in nodes]
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+async def test_a_graceful_stop_does_not_hide_the_messages_of_the_next_process(cluster, end):
+    """[ACTOR-144]: That process is dialed, but ends before its own dial succeeds."""
+    here, there = await start(cluster)
+    here_host, there_host = hosts_of(cluster, here, there)
+    network = cluster.computers.network
+    reader = await cluster.run_on(here, spawn_reader)
+    await publish_on(cluster, there, 0)
+    await cluster.stop(there)
+    network.wall(there_host, here_host, refuses=False)
+    network.wall(here_host, there_host, refuses=True)
+    await cluster.restart(there)
+    await publish_on(cluster, there, 1)
+    network.remove_walls()
+    network.wall(there_host, here_host, refuses=False)
+    while there not in cluster.systems[here].peers:
+        await asyncio.sleep(0.02)
+    await asyncio.sleep(0.2)
+    await getattr(cluster, end)(there)
+    network.remove_walls()
+    await cluster.restart(there)
+    await publish_on(cluster, there, 2)
+    await asyncio.sleep(40)
+    assert reader.seen[:2] == [Headline(0), LOST]
+
+
+async def test_gap_follows_a_publisher_that_is_first_reached_while_it_stops(cluster):
+    """[TOPIC-1]: If it refused the probe, it would look like a node without topics."""
+    here, there, slow = await start(cluster, 3)
+    here_host, there_host = hosts_of(cluster, here, there)
+    network = cluster.computers.network
+    await cluster.run_on(slow, lambda system: news(system).present())
+    await publish_on(cluster, there, 0)
+    await cluster.stop(here)
+    network.wall(there_host, here_host, refuses=True)
+    network.wall(here_host, there_host, refuses=True)
+    reader = NewsReader()
+    await cluster.restart(here, lambda system: system.spawn(lambda: reader))
+    await publish_on(cluster, there, 1)
+
+    async def read_until_closed(system):
+        async with news(system).subscribe() as events:
+            cluster.pause(slow)  # the stop then waits, after the topics have closed
+            stopping.set()
+            async for _ in events:
+                pass
+        network.remove_walls()
+        closed.set()
+
+    stopping, closed = asyncio.Event(), asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(cluster.run_on(there, read_until_closed))
+        await stopping.wait()
+        group.create_task(cluster.stop(there))
+        await closed.wait()
+        await asyncio.sleep(0.9)
+        cluster.resume(slow)
+    await asyncio.sleep(45)
+    assert reader.seen[:1] == [LOST]
