@@ -181,7 +181,7 @@ class Hub:
             self._changed[topic] = None
 
     def _show_first(self, subscriber: Subscriber, names: frozenset[str] | None = None) -> None:
-        if subscriber.name:
+        if subscriber.name and not subscriber.has_ended:
             names = names or self.present(subscriber.topic)
             subscriber.shown = self.audiences[subscriber.topic].shown = names
             subscriber.offer((Presence(subscriber.topic, names), sys.getsizeof(names)), force=True)

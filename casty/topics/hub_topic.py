@@ -57,8 +57,6 @@ class HubTopic[M](Topic[M]):
         inboxes = hub.inboxes[cell]
         await hub.add(inbox)
         if hub.inboxes.get(cell) is inboxes:
-            if (replaced := inboxes.get(self.name)) and replaced.is_behind:
-                hub.catch_up(replaced)
             self.unsubscribe_actor(ctx)
             inboxes[self.name] = inbox
         else:  # the caller is a task that has outlived its actor
@@ -67,6 +65,8 @@ class HubTopic[M](Topic[M]):
     @override
     def unsubscribe_actor(self, ctx: Context[Any]) -> None:
         if inbox := self._hub.inboxes.get(self._cell_of(ctx), {}).pop(self.name, None):
+            if inbox.is_behind:
+                self._hub.catch_up(inbox)
             self._hub.remove(inbox)
 
     @override

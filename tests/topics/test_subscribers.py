@@ -189,6 +189,21 @@ async def test_subscription_ends_when_its_actor_restarts_unsubscribes_or_stops(s
         assert await news(system).present() == frozenset()
 
 
+async def test_named_subscribers_that_leave_while_behind_get_their_gap():
+    async with ActorSystem() as system:
+        reader = await spawn_reader(system, backlog=1, present_as="ann")
+        reader.may_read.clear()
+        await publish(system, *range(5))
+        reader.topic.unsubscribe_actor(reader.context)
+        reader.may_read.set()
+        await asyncio.sleep(1)
+        assert reader.seen.count(SLOW) == 1
+
+        async with news(system).subscribe(present_as="bob", backlog=2) as events:
+            await publish(system, *range(5))
+        assert await rest(events) == [Presence("news", frozenset({"bob"})), Headline(0), SLOW]
+
+
 async def test_actor_that_subscribes_again_still_learns_of_what_it_has_missed():
     async with ActorSystem() as system:
         reader = await spawn_reader(system, backlog=1)
