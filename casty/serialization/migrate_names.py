@@ -25,7 +25,8 @@ def named_by_migrate(cls: object, fields: Collection[str]) -> Collection[str]:
     function = migrate.__func__ if is_bound else migrate
     if type(function) is not FunctionType or not _is_self_contained(function, is_bound=is_bound):
         return fields
-    return set(strings_in(function.__code__)).intersection(fields)
+    literals = set(strings_in(function.__code__))
+    return literals.union(*literals).intersection(fields)  # a loop over "xyz" names three fields
 
 
 def _is_self_contained(function: FunctionType, *, is_bound: bool) -> bool:

@@ -73,6 +73,7 @@ SETS_THE_FIELD = [
     "stored.setdefault(f'{chr(98)}', 7)",
     "for prefix in ('', 'x'): stored[prefix + chr(98)] = 7",
     "stored['%c' % 98] = 7",
+    "for letter in 'rgb': stored.setdefault(letter, 7)",
     "stored['{:c}'.format(98)] = 7",
     "stored['B'.lower()] = 7",
     "for name in ('old_b', 'old_c'): stored[name[4:]] = 7",
@@ -84,7 +85,7 @@ LEAVES_THE_FIELD = [
     "stored.pop('c', None)",
     "stored['a'] = str(Decimal(stored['a']))",
     "stored.setdefault('a', str(date(2020, 1, 1)))",
-    "stored['a'] = stored.pop('c', 1) * 100",
+    "if 'c' in stored: stored['a'] = stored.pop('c') * 100",
     "stored = {name: value for name, value in stored.items() if name != 'c'}",
 ]
 
