@@ -25,6 +25,7 @@ of calls so far. It needs Linux with user namespaces.
 
 import argparse
 import asyncio
+import os
 import shutil
 import signal
 import statistics
@@ -237,6 +238,9 @@ async def _audit(cluster: Cluster, traffic: Traffic) -> None:
 
 async def run(folder: Path, plan: Iterable[Round]) -> None:
     """Form a cluster, run the plan under traffic, and audit the results. Raise CheckError on failure."""
+    # The nodes run as in casty/docs/deploy. Otherwise, one heap after another would keep the megabytes that its
+    # thread has freed after a snapshot or an upload, which looks like a leak.
+    os.environ["MALLOC_ARENA_MAX"] = "2"
     (folder / "archive").mkdir()
     _casty("certificates", "issue", folder / "tls", "--member", *NAMES, HOST, "operator", "--client", "client")
     samples = defaultdict[str, list[dict[str, int]]](list)
