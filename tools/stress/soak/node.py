@@ -12,6 +12,7 @@ from typing import Any
 import psutil
 
 from casty import DistributedActorSystem, Gap, Presence, SystemStoppedError
+from casty.raft_host.apply import recent_commands
 from stress.soak.app import (
     KEY_SECONDS,
     Counts,
@@ -40,6 +41,8 @@ def usage() -> dict[str, int]:
 @asynccontextmanager
 async def serve(system: DistributedActorSystem, is_member: bool) -> AsyncIterator[Callable[[], dict[str, Any]]]:
     """Run the node with a publisher and a subscriber, and yield a function that returns its status report."""
+    # At its usual size, this buffer would take half an hour to fill, and again after each installed snapshot.
+    recent_commands.BYTES_MAX = 2 << 20
     counts = Counts(system)
     if is_member:
         system.set_apply_callback(counts.apply, version=1, clients=True, idempotency_seconds=KEY_SECONDS)
