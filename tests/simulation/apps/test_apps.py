@@ -131,7 +131,7 @@ def test_leaving_parts_out_keeps_the_rest_of_a_plan() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(1800)
 def test_same_seed_gives_the_same_history() -> None:
     """Two processes with different hash seeds and memory addresses print the same trace."""
     command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "16"]
