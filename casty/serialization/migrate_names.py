@@ -13,7 +13,8 @@ from typing import Any, Final
 from casty.serialization.constructors import strings_in
 
 _OPAQUE: Final = frozenset({"IMPORT_NAME", "FORMAT_SIMPLE", "FORMAT_WITH_SPEC", "BINARY_SLICE", "BUILD_SLICE"})
-"""The bytecode instructions of imports, f-strings and slices, which could hide a field's name."""
+"""The bytecode instructions of imports, f-strings and slices. With one of them, a class's `migrate` could set a
+field whose name is not among its string literals."""
 
 
 def named_by_migrate(cls: object, fields: Collection[str]) -> Collection[str]:
@@ -64,7 +65,7 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
 
 
 def _is_standard(value: object) -> bool:
-    """Return whether a value is a class of the standard library, or one of its functions written in C."""
+    """Return whether a value is a standard class such as `Decimal`, or a built-in function such as `len`."""
     kind = type(value)  # `isinstance` would run a lazy import
     if not issubclass(kind, type | BuiltinFunctionType):
         return False

@@ -70,9 +70,9 @@ class Traffic:
         self.errors = Counter[str]()
         self.is_stopping = False
         self.is_calm = False
-        """Whether the cluster has recovered from all faults. A call that begins meanwhile must succeed."""
+        """True between the recovery from one round's faults and the next round, when calls must succeed."""
         self.calm_calls = 0
-        """The number of such calls in flight. The next fault must wait for them."""
+        """The number of unfinished calls that began while `is_calm` was set. The next round waits for them."""
         self._client = client
         self._node = node
         self._members = members

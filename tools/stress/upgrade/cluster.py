@@ -204,7 +204,7 @@ class Cluster(Processes):
         await self._stop(name)
 
     async def adopt_execute(self) -> None:
-        """Restart the upgraded members, and check that `execute` keeps its results across their restarts."""
+        """Check that an `execute` that is repeated with its key returns the first result after a restart."""
         for name in MEMBERS:
             await self._start_member(name, "new")
         results: dict[int, int] = {}
